@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use roost_client::rpc::{CallError, Calls, rejection};
+use roost_client::rpc::{RpcClient, RpcError, status_to_error};
 use roost_client::{ServerError, Trust};
 use roost_proto::admin::admin_client::AdminClient;
 use roost_proto::admin::{
@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// How long the next chunk of a backup may take. The server tries several nodes for it.
-const CHUNK_WITHIN: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why an admin call failed.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub enum AdminError {
 impl AdminError {
     /// The stable code and whether to retry; `None` if an argument was invalid.
     #[must_use]
-    pub fn rejection(&self) -> Option<&ServerError> {
+    pub fn server_error(&self) -> Option<&ServerError> {
         match self {
             Self::Unauthenticated(rejection)
             | Self::Rejected(rejection)
@@ -73,11 +73,11 @@ impl From<ServerError> for AdminError {
     }
 }
 
-impl From<CallError> for AdminError {
-    fn from(error: CallError) -> Self {
+impl From<RpcError> for AdminError {
+    fn from(error: RpcError) -> Self {
         match error {
-            CallError::Rejected(rejection) => rejection.into(),
-            CallError::Invalid(what) => Self::Invalid(what),
+            RpcError::Rejected(rejection) => rejection.into(),
+            RpcError::Invalid(reason) => Self::Invalid(reason),
         }
     }
 }
@@ -86,7 +86,7 @@ impl From<CallError> for AdminError {
 /// servers in turn. Every call is idempotent.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    calls: Calls,
+    rpc: RpcClient,
 }
 
 impl Admin {
@@ -95,18 +95,19 @@ impl Admin {
     /// # Errors
     /// When there is no server, a server's address is invalid, or the token cannot be sent in a header.
     pub fn new(servers: Vec<String>, token: &str) -> Result<Self, AdminError> {
-        let calls = Calls::new(&servers).map_err(|error| AdminError::Invalid(error.to_string()))?;
-        let calls = calls
+        let rpc =
+            RpcClient::new(&servers).map_err(|error| AdminError::Invalid(error.to_string()))?;
+        let rpc = rpc
             .authorization(&format!("Bearer {token}"))
             .ok_or_else(|| AdminError::Invalid("the admin token is not plain text".to_owned()))?;
-        Ok(Self { calls })
+        Ok(Self { rpc })
     }
 
     /// Trusts these `https://` servers, instead of those with a certificate of the operating system's authorities.
     #[must_use]
     pub fn trust(self, trust: Trust) -> Self {
         Self {
-            calls: self.calls.trust(trust),
+            rpc: self.rpc.trust(trust),
         }
     }
 
@@ -220,7 +221,7 @@ impl Admin {
     pub async fn export_account(
         &self,
         user: &str,
-        mut each: impl FnMut(ExportedRow),
+        mut on_row: impl FnMut(ExportedRow),
     ) -> Result<(), AdminError> {
         let request = ExportAccountRequest {
             user: user.to_owned(),
@@ -233,9 +234,9 @@ impl Admin {
         while let Some(row) = rows
             .message()
             .await
-            .map_err(|status| of("the server", &status))?
+            .map_err(|status| convert_status("the server", &status))?
         {
-            each(row);
+            on_row(row);
         }
         Ok(())
     }
@@ -244,7 +245,10 @@ impl Admin {
     ///
     /// # Errors
     /// When the call fails.
-    pub async fn list_accounts(&self, mut each: impl FnMut(Account)) -> Result<(), AdminError> {
+    pub async fn list_accounts(
+        &self,
+        mut on_account: impl FnMut(Account),
+    ) -> Result<(), AdminError> {
         let mut accounts = self
             .call(ListAccountsRequest {}, async |mut client, request| {
                 client.list_accounts(request).await
@@ -253,9 +257,9 @@ impl Admin {
         while let Some(account) = accounts
             .message()
             .await
-            .map_err(|status| of("the server", &status))?
+            .map_err(|status| convert_status("the server", &status))?
         {
-            each(account);
+            on_account(account);
         }
         Ok(())
     }
@@ -282,23 +286,23 @@ impl Admin {
             state: state.into(),
             dry_run: false,
         };
-        Ok(self.change_standing(request).await?.node)
+        Ok(self.call_set_node_state(request).await?.node)
     }
 
     /// What each shard with a replica on this node would lose with the node's disk. Changes nothing.
     ///
     /// # Errors
     /// When the call fails.
-    pub async fn losses_with(&self, node: &str) -> Result<Vec<ShardLoss>, AdminError> {
+    pub async fn preview_node_loss(&self, node: &str) -> Result<Vec<ShardLoss>, AdminError> {
         let request = SetNodeStateRequest {
             node: node.to_owned(),
             state: NodeState::Lost.into(),
             dry_run: true,
         };
-        Ok(self.change_standing(request).await?.losses)
+        Ok(self.call_set_node_state(request).await?.losses)
     }
 
-    async fn change_standing(
+    async fn call_set_node_state(
         &self,
         request: SetNodeStateRequest,
     ) -> Result<SetNodeStateResponse, AdminError> {
@@ -405,7 +409,7 @@ impl Admin {
     ) -> Result<A, AdminError> {
         let client =
             |channel| AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(self.calls.call(client, message, call).await?)
+        Ok(self.rpc.call(client, message, call).await?)
     }
 }
 
@@ -419,15 +423,15 @@ impl BackupChunks {
     /// # Errors
     /// When the part cannot be read to its end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, AdminError> {
-        let late = |_| ServerError::of(Code::Unavailable, "the server sends no more chunks");
-        let chunk = tokio::time::timeout(CHUNK_WITHIN, self.0.message()).await;
+        let timed_out = |_| ServerError::new(Code::Unavailable, "the server sends no more chunks");
+        let chunk = tokio::time::timeout(CHUNK_TIMEOUT, self.0.message()).await;
         let chunk = chunk
-            .map_err(late)?
-            .map_err(|status| of("the server", &status))?;
+            .map_err(timed_out)?
+            .map_err(|status| convert_status("the server", &status))?;
         Ok(chunk.map(|chunk| chunk.bytes))
     }
 }
 
-fn of(server: &str, status: &Status) -> AdminError {
-    rejection(server, status).into()
+fn convert_status(server: &str, status: &Status) -> AdminError {
+    status_to_error(server, status).into()
 }

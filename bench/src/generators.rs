@@ -12,9 +12,9 @@ use crate::load::{Event, Job, Load, Order, Outcome};
 use crate::target::Target;
 
 /// Time-out for opening all sessions of a job.
-const READY_WITHIN: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time-out for the counts of all generators.
-const OUTCOME_WITHIN: Duration = Duration::from_secs(30);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Generators that do one job together. Dropping the fleet kills them.
 pub(crate) struct Fleet {
@@ -38,7 +38,7 @@ impl Fleet {
         let (sink, events) = mpsc::unbounded_channel();
         let mut generators = Vec::new();
         let job = Job {
-            rival: target.rival,
+            rival: target.baseline_protocol,
             servers: target.servers.clone(),
             certificate: target.certificate.clone(),
             load,
@@ -51,8 +51,8 @@ impl Fleet {
             generators,
             events,
         };
-        let opened = fleet.each(|event| matches!(event, Event::Ready).then_some(()));
-        tokio::time::timeout(READY_WITHIN, opened)
+        let opened = fleet.collect_from_each(|event| matches!(event, Event::Ready).then_some(()));
+        tokio::time::timeout(READY_TIMEOUT, opened)
             .await
             .context("the sessions took too long to open")??;
         Ok(fleet)
@@ -62,15 +62,15 @@ impl Fleet {
     ///
     /// # Errors
     /// When the generator fails, or the load takes longer than `within`.
-    pub(crate) async fn complete(
+    pub(crate) async fn run_to_completion(
         target: &Target,
         load: Load,
-        within: Duration,
-        each: impl FnMut(Duration, u64),
+        timeout: Duration,
+        on_progress: impl FnMut(Duration, u64),
     ) -> Result<()> {
         let mut fleet = Self::start(target, load, 1).await?;
-        fleet.order(Order::Go).await?;
-        fleet.finished(within, each).await?;
+        fleet.broadcast(Order::Go).await?;
+        fleet.wait_finished(timeout, on_progress).await?;
         fleet.stop().await.map(drop)
     }
 
@@ -84,7 +84,7 @@ impl Fleet {
 
     /// # Errors
     /// When a generator has ended.
-    pub(crate) async fn order(&mut self, order: Order) -> Result<()> {
+    pub(crate) async fn broadcast(&mut self, order: Order) -> Result<()> {
         let line = serde_json::to_string(&order)? + "\n";
         for generator in &mut self.generators {
             generator.stdin.write_all(line.as_bytes()).await?;
@@ -98,19 +98,19 @@ impl Fleet {
     /// When a generator fails.
     pub(crate) async fn run_for(
         &mut self,
-        time: Duration,
-        mut each: impl FnMut(Duration, u64),
+        duration: Duration,
+        mut on_progress: impl FnMut(Duration, u64),
     ) -> Result<()> {
         let start = Instant::now();
-        let end = tokio::time::sleep(time);
+        let end = tokio::time::sleep(duration);
         tokio::pin!(end);
-        let mut second = tokio::time::interval(Duration::from_secs(1));
-        second.tick().await;
+        let mut ticker = tokio::time::interval(Duration::from_secs(1));
+        ticker.tick().await;
         loop {
             tokio::select! {
                 () = &mut end => return Ok(()),
-                _ = second.tick() => each(start.elapsed(), self.progress.iter().sum()),
-                event = self.next() => { event?; }
+                _ = ticker.tick() => on_progress(start.elapsed(), self.progress.iter().sum()),
+                event = self.next_event() => { event?; }
             }
         }
     }
@@ -119,21 +119,21 @@ impl Fleet {
     ///
     /// # Errors
     /// When a generator fails, or the job takes longer than `within`.
-    pub(crate) async fn finished(
+    pub(crate) async fn wait_finished(
         &mut self,
-        within: Duration,
-        mut each: impl FnMut(Duration, u64),
+        timeout: Duration,
+        mut on_progress: impl FnMut(Duration, u64),
     ) -> Result<()> {
         let start = Instant::now();
-        let mut second = tokio::time::interval(Duration::from_secs(1));
-        second.tick().await;
-        let mut left = self.generators.len();
-        while left > 0 {
+        let mut ticker = tokio::time::interval(Duration::from_secs(1));
+        ticker.tick().await;
+        let mut remaining = self.generators.len();
+        while remaining > 0 {
             tokio::select! {
-                _ = second.tick() => each(start.elapsed(), self.progress.iter().sum()),
-                event = self.next() => left -= usize::from(matches!(event?, Event::Finished)),
+                _ = ticker.tick() => on_progress(start.elapsed(), self.progress.iter().sum()),
+                event = self.next_event() => remaining -= usize::from(matches!(event?, Event::Finished)),
             }
-            ensure!(start.elapsed() < within, "not finished within {within:?}");
+            ensure!(start.elapsed() < timeout, "not finished within {timeout:?}");
         }
         Ok(())
     }
@@ -143,36 +143,39 @@ impl Fleet {
     /// # Errors
     /// When a generator fails.
     pub(crate) async fn stop(mut self) -> Result<Outcome> {
-        self.order(Order::Stop).await?;
-        let outcomes = self.each(|event| match event {
+        self.broadcast(Order::Stop).await?;
+        let outcomes = self.collect_from_each(|event| match event {
             Event::Outcome(outcome) => Some(outcome),
             _ => None,
         });
-        let outcomes = tokio::time::timeout(OUTCOME_WITHIN, outcomes)
+        let outcomes = tokio::time::timeout(OUTCOME_TIMEOUT, outcomes)
             .await
             .context("a generator did not report its counts")??;
         let mut total = Outcome::default();
-        outcomes.iter().for_each(|outcome| total.add(outcome));
+        outcomes.iter().for_each(|outcome| total.merge(outcome));
         Ok(total)
     }
 
     /// Waits until each generator has sent an event that `wanted` accepts.
-    async fn each<T>(&mut self, wanted: impl Fn(Event) -> Option<T>) -> Result<Vec<T>> {
-        let mut found = Vec::new();
-        while found.len() < self.generators.len() {
-            found.extend(wanted(self.next().await?));
+    async fn collect_from_each<T>(
+        &mut self,
+        extract: impl Fn(Event) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        let mut collected = Vec::new();
+        while collected.len() < self.generators.len() {
+            collected.extend(extract(self.next_event().await?));
         }
-        Ok(found)
+        Ok(collected)
     }
 
-    async fn next(&mut self) -> Result<Event> {
+    async fn next_event(&mut self) -> Result<Event> {
         let Some((n, event)) = self.events.recv().await else {
             bail!("all generators have ended");
         };
         let event = event.with_context(|| format!("generator {n}"))?;
         match event {
             Event::Progress(done) => self.progress[n] = done,
-            Event::Failed(why) => bail!("generator {n}: {why}"),
+            Event::Failed(reason) => bail!("generator {n}: {reason}"),
             _ => {}
         }
         Ok(event)
@@ -185,8 +188,8 @@ impl Generator {
         job: &Job,
         events: mpsc::UnboundedSender<(usize, Result<Event>)>,
     ) -> Result<Self> {
-        let program = std::env::current_exe().context("cannot find the path of this program")?;
-        let mut child = Command::new(program)
+        let binary = std::env::current_exe().context("cannot find the path of this program")?;
+        let mut child = Command::new(binary)
             .arg("worker")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -206,8 +209,8 @@ impl Generator {
                     Ok(None) => Err(anyhow::anyhow!("ended; its standard error says why")),
                     Err(error) => Err(error.into()),
                 };
-                let over = event.is_err();
-                if events.send((n, event)).is_err() || over {
+                let is_closed = event.is_err();
+                if events.send((n, event)).is_err() || is_closed {
                     return;
                 }
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-const DIGITS: u8 = 3;
+const SIGNIFICANT_DIGITS: u8 = 3;
 /// An hour: longer than any run.
 const MICROS_MAX: u64 = 3_600_000_000;
 
@@ -19,7 +19,7 @@ type Counts = Vec<(u64, u64)>;
 
 impl Default for Latencies {
     fn default() -> Self {
-        let empty = Histogram::new_with_bounds(1, MICROS_MAX, DIGITS);
+        let empty = Histogram::new_with_bounds(1, MICROS_MAX, SIGNIFICANT_DIGITS);
         Self(empty.expect("these bounds are allowed"))
     }
 }
@@ -38,7 +38,7 @@ impl From<Latencies> for Counts {
     fn from(latencies: Latencies) -> Self {
         let recorded = latencies.0.iter_recorded();
         recorded
-            .map(|step| (step.value_iterated_to(), step.count_at_value()))
+            .map(|bucket| (bucket.value_iterated_to(), bucket.count_at_value()))
             .collect()
     }
 }
@@ -58,7 +58,7 @@ impl Latencies {
         self.0.value_at_quantile(quantile) as f64 / 1000.0
     }
 
-    pub(crate) fn add(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         self.0 += &other.0;
     }
 }
@@ -70,14 +70,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_of_two_processes_are_added() -> Result<()> {
+    fn merges_latencies_from_two_processes() -> Result<()> {
         let mut halves = [Latencies::default(), Latencies::default()];
         for millis in 1..=1000u64 {
             halves[(millis % 2) as usize].record(Duration::from_millis(millis));
         }
         let mut all = Latencies::default();
         for half in halves {
-            all.add(&serde_json::from_str(&serde_json::to_string(&half)?)?);
+            all.merge(&serde_json::from_str(&serde_json::to_string(&half)?)?);
         }
         for (quantile, expected_ms) in [(0.5, 500.0), (0.99, 990.0), (1.0, 1000.0)] {
             let error = (all.quantile_ms(quantile) - expected_ms).abs() / expected_ms;

@@ -32,11 +32,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
-use baselines::Rival;
+use baselines::Baseline;
 use clap::{Parser, Subcommand};
 use measurements::{ROOST, ROOST_TLS, Run};
-use plan::{Plan, Row};
-use roost_client::wire::provider;
+use plan::{Plan, Scenario};
+use roost_client::wire::crypto_provider;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -60,7 +60,7 @@ enum Command {
 struct RunArgs {
     /// Which rows to measure; all rows by default.
     #[arg(long = "row", value_delimiter = ',', ignore_case = true)]
-    rows: Vec<Row>,
+    rows: Vec<Scenario>,
     /// Add the figures to this file.
     #[arg(long)]
     json: Option<PathBuf>,
@@ -81,24 +81,24 @@ struct RunArgs {
 }
 
 fn main() -> ExitCode {
-    allow_open_files();
-    let done = match Args::parse().command {
+    raise_open_file_limit();
+    let result = match Args::parse().command {
         Command::Run(args) => {
-            coordinator().and_then(|runtime| runtime.block_on(until_told(run(&args))))
+            coordinator_runtime().and_then(|runtime| runtime.block_on(run_until_signal(run(&args))))
         }
-        Command::Worker => generator().and_then(|runtime| runtime.block_on(load::worker())),
+        Command::Worker => generator_runtime().and_then(|runtime| runtime.block_on(load::worker())),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(&error);
+            print_error(&error);
             ExitCode::FAILURE
         }
     }
 }
 
 /// Raises the limit of open files for the generators, which inherit it: each session is an open file.
-fn allow_open_files() {
+fn raise_open_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let limit = Rlimit {
         current: maximum,
@@ -108,26 +108,26 @@ fn allow_open_files() {
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
-fn coordinator() -> Result<tokio::runtime::Runtime> {
+fn coordinator_runtime() -> Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()?)
 }
 
-fn generator() -> Result<tokio::runtime::Runtime> {
+fn generator_runtime() -> Result<tokio::runtime::Runtime> {
     // As the client library does.
-    drop(Arc::unwrap_or_clone(provider()).install_default());
+    drop(Arc::unwrap_or_clone(crypto_provider()).install_default());
     Ok(tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?)
 }
 
 /// Ends early on a signal, so that the processes that it has started end, too.
-async fn until_told(run: impl Future<Output = Result<()>>) -> Result<()> {
+async fn run_until_signal(run: impl Future<Output = Result<()>>) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
-        done = run => done,
+        result = run => result,
         _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         _ = terminate.recv() => bail!("terminated"),
     }
@@ -137,38 +137,39 @@ async fn run(args: &RunArgs) -> Result<()> {
     if let Some(document) = &args.table {
         return tables::write(document);
     }
-    let all = <Row as clap::ValueEnum>::value_variants();
-    let rows = if args.rows.is_empty() {
+    let all = <Scenario as clap::ValueEnum>::value_variants();
+    let selected = if args.rows.is_empty() {
         all
     } else {
         &args.rows
     };
-    for row in rows {
-        measure(*row, args).await?;
+    for scenario in selected {
+        measure(*scenario, args).await?;
     }
     Ok(())
 }
 
 /// Runs each system once in turn, and then all of them again, so that a slow drift of the machine affects all systems
 /// alike. Figures are saved after each run, so that an early end keeps them.
-async fn measure(row: Row, args: &RunArgs) -> Result<()> {
-    let (plan, runs) = (&args.plan, args.plan.runs(row));
-    let rivals = Rival::ALL.into_iter();
-    let rivals = rivals.filter(|rival| args.peers && rival.has(row));
+async fn measure(scenario: Scenario, args: &RunArgs) -> Result<()> {
+    let (plan, runs) = (&args.plan, args.plan.runs(scenario));
+    let baselines = Baseline::ALL.into_iter();
+    let baselines = baselines.filter(|baseline| args.peers && baseline.supports(scenario));
     let roost = if plan.tls { ROOST_TLS } else { ROOST };
     let mut systems = vec![(roost, None)];
-    systems.extend(rivals.map(|rival| (rival.name(), Some(rival))));
-    let wanted = |name: &str| args.systems.is_empty() || args.systems.iter().any(|s| s == name);
-    systems.retain(|(name, _)| wanted(name));
+    systems.extend(baselines.map(|baseline| (baseline.name(), Some(baseline))));
+    let is_selected =
+        |name: &str| args.systems.is_empty() || args.systems.iter().any(|s| s == name);
+    systems.retain(|(name, _)| is_selected(name));
     let mut measured: Vec<Vec<Run>> = vec![Vec::new(); systems.len()];
-    for turn in 1..=runs {
-        for ((name, rival), runs_so_far) in systems.iter().zip(&mut measured) {
-            runs_so_far.push(match rival {
-                Some(rival) => rival.run(row, plan).await?,
-                None => scenarios::run(row, plan).await?,
+    for round in 1..=runs {
+        for ((name, baseline), runs_so_far) in systems.iter().zip(&mut measured) {
+            runs_so_far.push(match baseline {
+                Some(baseline) => baseline.run(scenario, plan).await?,
+                None => scenarios::run(scenario, plan).await?,
             });
-            let measured = measurements::summarise(row.name(), name, runs_so_far);
-            if turn == runs {
+            let measured = measurements::summarize(scenario.name(), name, runs_so_far);
+            if round == runs {
                 report::print(&measured);
             }
             if let Some(file) = &args.json {
@@ -182,6 +183,6 @@ async fn measure(row: Row, args: &RunArgs) -> Result<()> {
 }
 
 #[allow(clippy::print_stderr, reason = "errors go to standard error")]
-fn complain(error: &anyhow::Error) {
+fn print_error(error: &anyhow::Error) {
     eprintln!("bench: {error:#}");
 }

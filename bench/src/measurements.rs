@@ -57,7 +57,7 @@ impl Run {
 }
 
 /// The measurements of a system in a row, from its runs.
-pub(crate) fn summarise(row: &str, system: &str, runs: &[Run]) -> Vec<Measurement> {
+pub(crate) fn summarize(scenario: &str, system: &str, runs: &[Run]) -> Vec<Measurement> {
     let mut order: Vec<(&str, &str)> = Vec::new();
     let mut values: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
     for (metric, unit, value) in runs.iter().flat_map(|run| &run.0) {
@@ -68,7 +68,7 @@ pub(crate) fn summarise(row: &str, system: &str, runs: &[Run]) -> Vec<Measuremen
         runs.push(*value);
     }
     let measurement = |(metric, unit): (&str, &str)| Measurement {
-        row: row.to_owned(),
+        row: scenario.to_owned(),
         system: system.to_owned(),
         metric: metric.to_owned(),
         value: median(&values[metric]),
@@ -93,12 +93,12 @@ pub(crate) fn median(values: &[f64]) -> f64 {
 /// The measurement of a metric, if there is one.
 pub(crate) fn find<'a>(
     all: &'a [Measurement],
-    row: &str,
+    scenario: &str,
     system: &str,
     metric: &str,
 ) -> Option<&'a Measurement> {
     all.iter().find(|one| {
-        (one.row.as_str(), one.system.as_str(), one.metric.as_str()) == (row, system, metric)
+        (one.row.as_str(), one.system.as_str(), one.metric.as_str()) == (scenario, system, metric)
     })
 }
 
@@ -108,12 +108,12 @@ pub(crate) fn find<'a>(
 /// # Errors
 /// When the file has another format, or cannot be written.
 pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<Vec<Measurement>> {
-    let shown = file.display();
+    let path = file.display();
     let mut all: Vec<Measurement> = match fs::read(file) {
         Ok(bytes) => serde_json::from_slice(&bytes)
-            .with_context(|| format!("{shown} does not contain measurements"))?,
+            .with_context(|| format!("{path} does not contain measurements"))?,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        Err(error) => return Err(error).with_context(|| format!("cannot read {shown}")),
+        Err(error) => return Err(error).with_context(|| format!("cannot read {path}")),
     };
     all.retain(|old| {
         !new.iter()
@@ -122,7 +122,7 @@ pub(crate) fn merge(file: &Path, new: &[Measurement]) -> Result<Vec<Measurement>
     all.extend_from_slice(new);
     all.sort_by(|a, b| (&a.row, &a.system).cmp(&(&b.row, &b.system)));
     let text = serde_json::to_string_pretty(&all)? + "\n";
-    fs::write(file, text).with_context(|| format!("cannot write {shown}"))?;
+    fs::write(file, text).with_context(|| format!("cannot write {path}"))?;
     Ok(all)
 }
 
@@ -137,20 +137,20 @@ mod tests {
     }
 
     #[test]
-    fn a_measurement_is_the_median_and_keeps_its_runs() {
-        let all = summarise("A", ROOST, &[run(3.0), run(1.0), run(2.0)]);
+    fn summary_is_the_median_and_retains_all_runs() {
+        let all = summarize("A", ROOST, &[run(3.0), run(1.0), run(2.0)]);
         assert_eq!(all.len(), 1);
         assert_eq!((all[0].value, all[0].runs.len()), (2.0, 3));
         assert_eq!(median(&[1.0, 2.0]), 1.5);
     }
 
     #[test]
-    fn a_row_replaces_itself_and_nothing_else() -> Result<()> {
+    fn merge_replaces_only_the_same_scenario() -> Result<()> {
         let file = std::env::temp_dir().join(format!("roost-bench-{}.json", std::process::id()));
-        let of = |row: &str, value| summarise(row, ROOST, &[run(value)]);
-        merge(&file, &of("B", 1.0))?;
-        merge(&file, &of("A", 1.0))?;
-        merge(&file, &of("B", 2.0))?;
+        let measure = |scenario: &str, value| summarize(scenario, ROOST, &[run(value)]);
+        merge(&file, &measure("B", 1.0))?;
+        merge(&file, &measure("A", 1.0))?;
+        merge(&file, &measure("B", 2.0))?;
         let all: Vec<Measurement> = serde_json::from_slice(&fs::read(&file)?)?;
         fs::remove_file(&file)?;
         let values: Vec<_> = all

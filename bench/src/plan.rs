@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::flame_graph::{Flame, Of};
+use crate::flame_graph::{FlameGraph, ProfileKind};
 
 /// The rows that can be measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 #[value(rename_all = "UPPER")]
-pub(crate) enum Row {
+pub(crate) enum Scenario {
     /// Accepting messages for offline users.
     A,
     /// Routing between nodes, both sides online.
@@ -35,7 +35,7 @@ pub(crate) enum Row {
     L,
 }
 
-impl Row {
+impl Scenario {
     /// The name in tables.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -89,7 +89,7 @@ pub(crate) struct Plan {
         requires = "flame",
         default_value = "processor"
     )]
-    flame_of: Of,
+    flame_of: ProfileKind,
     /// Row G: GiB of bodies on each node when all nodes are killed, in ascending order; 1 and 5 by default. All nodes
     /// share one disk.
     #[arg(long, value_delimiter = ',')]
@@ -100,10 +100,10 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn runs(&self, row: Row) -> usize {
-        let runs = match row {
+    pub(crate) fn runs(&self, scenario: Scenario) -> usize {
+        let runs = match scenario {
             _ if self.quick => 1,
-            Row::I => 5,
+            Scenario::I => 5,
             _ => 3,
         };
         self.runs.unwrap_or(runs).max(1)
@@ -113,18 +113,18 @@ impl Plan {
         Duration::from_secs(if self.quick { 2 } else { 5 })
     }
 
-    pub(crate) fn measured(&self) -> Duration {
+    pub(crate) fn measure_duration(&self) -> Duration {
         Duration::from_secs(if self.quick { 4 } else { 15 })
     }
 
     /// The directory of Roost's clusters.
-    pub(crate) fn cluster(&self) -> PathBuf {
+    pub(crate) fn cluster_dir(&self) -> PathBuf {
         self.data.join("cluster")
     }
 
-    pub(crate) fn flame(&self) -> Option<Flame> {
-        let of = self.flame_of;
-        self.flame.clone().map(|svg| Flame { svg, of })
+    pub(crate) fn flame(&self) -> Option<FlameGraph> {
+        let kind = self.flame_of;
+        self.flame.clone().map(|svg| FlameGraph { svg, kind })
     }
 
     pub(crate) fn recover_gib(&self) -> &[u64] {

@@ -25,28 +25,28 @@ pub(crate) struct Usage {
 /// When one of the processes has ended.
 pub(crate) fn usage(pids: &[u32]) -> Result<Usage> {
     pids.iter().try_fold(Usage::default(), |sum, pid| {
-        let one = of(*pid).with_context(|| format!("process {pid}"))?;
+        let process = process_usage(*pid).with_context(|| format!("process {pid}"))?;
         Ok(Usage {
-            cpu: sum.cpu + one.cpu,
-            memory_bytes: sum.memory_bytes + one.memory_bytes,
-            written_bytes: sum.written_bytes + one.written_bytes,
+            cpu: sum.cpu + process.cpu,
+            memory_bytes: sum.memory_bytes + process.memory_bytes,
+            written_bytes: sum.written_bytes + process.written_bytes,
         })
     })
 }
 
-fn of(pid: u32) -> Result<Usage> {
+fn process_usage(pid: u32) -> Result<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
     Ok(Usage {
-        cpu: cpu(&stat).context("no times in stat")?,
-        memory_bytes: field(&status, "VmRSS:").context("no VmRSS in status")? * 1024,
-        written_bytes: written(&io).context("no write_bytes in io")?,
+        cpu: parse_cpu_time(&stat).context("no times in stat")?,
+        memory_bytes: parse_field(&status, "VmRSS:").context("no VmRSS in status")? * 1024,
+        written_bytes: parse_written_bytes(&io).context("no write_bytes in io")?,
     })
 }
 
 /// Reads the 14th and 15th field. They are counted behind the command's name, which may contain any character.
-fn cpu(stat: &str) -> Option<Duration> {
+fn parse_cpu_time(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
@@ -56,8 +56,8 @@ fn cpu(stat: &str) -> Option<Duration> {
     ))
 }
 
-fn written(io: &str) -> Option<u64> {
-    let cancelled = field(io, "cancelled_write_bytes:")?;
+fn parse_written_bytes(io: &str) -> Option<u64> {
+    let cancelled = parse_field(io, "cancelled_write_bytes:")?;
     let written = io
         .lines()
         .find_map(|line| line.strip_prefix("write_bytes:"))?;
@@ -70,7 +70,7 @@ fn written(io: &str) -> Option<u64> {
     )
 }
 
-fn field(text: &str, name: &str) -> Option<u64> {
+fn parse_field(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     line.split_whitespace().next()?.parse().ok()
 }
@@ -97,19 +97,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_behind_a_name_with_brackets() {
+    fn parses_cpu_time_after_a_name_with_parentheses() {
         let stat = "42 (a) (b)) S 1 42 42 0 -1 4194560 900 0 2 0 150 50 7 8 20 0 5 0 1 2 3";
-        assert_eq!(cpu(stat), Some(Duration::from_secs(2)));
+        assert_eq!(parse_cpu_time(stat), Some(Duration::from_secs(2)));
     }
 
     #[test]
-    fn bytes_that_never_reached_the_disk_do_not_count() {
+    fn excludes_cancelled_writes() {
         let io = "rchar: 1\nwrite_bytes: 4096\ncancelled_write_bytes: 1024\n";
-        assert_eq!(written(io), Some(3072));
+        assert_eq!(parse_written_bytes(io), Some(3072));
     }
 
     #[test]
-    fn this_process_can_be_measured() -> Result<()> {
+    fn measures_the_current_process() -> Result<()> {
         let usage = usage(&[std::process::id()])?;
         assert!(usage.memory_bytes > 0, "{usage:?}");
         loopback_bytes().map(drop)

@@ -2,6 +2,6 @@
 
 /// Prints a line about a row, or about another part of the work.
 #[allow(clippy::print_stderr, reason = "progress goes to standard error")]
-pub(crate) fn show(row: &str, what: &str) {
-    eprintln!("[{row}] {what}");
+pub(crate) fn log(label: &str, message: &str) {
+    eprintln!("[{label}] {message}");
 }

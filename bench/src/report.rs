@@ -17,15 +17,19 @@ const STYLE: &str = "body{font:14px sans-serif;margin:2em;max-width:70em}td{padd
 /// Prints a line for each measurement.
 #[allow(clippy::print_stdout, reason = "this is the output")]
 pub(crate) fn print(measured: &[Measurement]) {
-    for one in measured {
-        let runs: Vec<String> = one.runs.iter().map(|value| short(*value)).collect();
+    for measurement in measured {
+        let runs: Vec<String> = measurement
+            .runs
+            .iter()
+            .map(|value| format_value(*value))
+            .collect();
         println!(
             "{:2} {:10} {:44} {:>12} {:22} [{}]",
-            one.row,
-            one.system,
-            one.metric,
-            short(one.value),
-            one.unit,
+            measurement.row,
+            measurement.system,
+            measurement.metric,
+            format_value(measurement.value),
+            measurement.unit,
             runs.join(" ")
         );
     }
@@ -35,69 +39,80 @@ pub(crate) fn print(measured: &[Measurement]) {
 ///
 /// # Errors
 /// When the file cannot be written.
-pub(crate) fn write(file: &Path, figures: &[Measurement]) -> Result<()> {
-    fs::write(file, page(figures)).with_context(|| format!("cannot write {}", file.display()))
+pub(crate) fn write(file: &Path, measurements: &[Measurement]) -> Result<()> {
+    fs::write(file, render_page(measurements))
+        .with_context(|| format!("cannot write {}", file.display()))
 }
 
-fn page(figures: &[Measurement]) -> String {
-    let mut rows: Vec<&str> = figures.iter().map(|figure| figure.row.as_str()).collect();
-    rows.dedup();
+fn render_page(measurements: &[Measurement]) -> String {
+    let mut scenarios: Vec<&str> = measurements
+        .iter()
+        .map(|measurement| measurement.row.as_str())
+        .collect();
+    scenarios.dedup();
     let mut html = format!(
         "<!doctype html><meta charset=\"utf-8\"><title>Roost: figures</title><style>{STYLE}</style>\n\
          <h1>Roost: figures</h1>\n<p>Medians; each tick is one run. docs/PERFORMANCE.md explains the rows.</p>\n"
     );
-    for row in rows {
-        let of_row: Vec<&Measurement> = figures.iter().filter(|figure| figure.row == row).collect();
-        section(&mut html, row, &of_row);
+    for scenario in scenarios {
+        let in_scenario: Vec<&Measurement> = measurements
+            .iter()
+            .filter(|measurement| measurement.row == scenario)
+            .collect();
+        render_section(&mut html, scenario, &in_scenario);
     }
     html
 }
 
-fn section(html: &mut String, row: &str, figures: &[&Measurement]) {
+fn render_section(html: &mut String, scenario: &str, measurements: &[&Measurement]) {
     let mut metrics: Vec<&str> = Vec::new();
-    for figure in figures {
-        if !metrics.contains(&figure.metric.as_str()) {
-            metrics.push(&figure.metric);
+    for measurement in measurements {
+        if !metrics.contains(&measurement.metric.as_str()) {
+            metrics.push(&measurement.metric);
         }
     }
-    let _ = writeln!(html, "<h2>Row {}</h2>\n<table>", text(row));
+    let _ = writeln!(html, "<h2>Row {}</h2>\n<table>", escape_html(scenario));
     for metric in metrics {
-        let of_metric = figures.iter().filter(|figure| figure.metric == metric);
-        let most = of_metric.clone().flat_map(|figure| &figure.runs);
-        let most = most.copied().fold(0.0, f64::max);
-        for figure in of_metric {
+        let with_metric = measurements
+            .iter()
+            .filter(|measurement| measurement.metric == metric);
+        let max = with_metric
+            .clone()
+            .flat_map(|measurement| &measurement.runs);
+        let max = max.copied().fold(0.0, f64::max);
+        for measurement in with_metric {
             let _ = writeln!(
                 html,
                 "<tr><td>{}</td><td>{}</td><td class=\"n\">{} {}</td><td>{}</td></tr>",
-                text(metric),
-                text(&figure.system),
-                short(figure.value),
-                text(&figure.unit),
-                bar(figure, most)
+                escape_html(metric),
+                escape_html(&measurement.system),
+                format_value(measurement.value),
+                escape_html(&measurement.unit),
+                render_bar(measurement, max)
             );
         }
     }
     html.push_str("</table>\n");
 }
 
-fn bar(figure: &Measurement, most: f64) -> String {
-    let at = |value: f64| {
-        if most > 0.0 {
-            value / most * BAR_WIDTH
+fn render_bar(measurement: &Measurement, max: f64) -> String {
+    let scale = |value: f64| {
+        if max > 0.0 {
+            value / max * BAR_WIDTH
         } else {
             0.0
         }
     };
-    let color = match figure.system.as_str() {
+    let color = match measurement.system.as_str() {
         ROOST => "#2b6cb0",
         _ => "#a0aec0",
     };
     let mut svg = format!(
         "<svg width=\"{BAR_WIDTH}\" height=\"{BAR_HEIGHT}\"><rect width=\"{:.1}\" height=\"{BAR_HEIGHT}\" fill=\"{color}\"/>",
-        at(figure.value)
+        scale(measurement.value)
     );
-    for run in &figure.runs {
-        let x = at(*run);
+    for run in &measurement.runs {
+        let x = scale(*run);
         let _ = write!(
             svg,
             "<line x1=\"{x:.1}\" x2=\"{x:.1}\" y2=\"{BAR_HEIGHT}\" stroke=\"black\"/>"
@@ -106,7 +121,7 @@ fn bar(figure: &Measurement, most: f64) -> String {
     svg + "</svg>"
 }
 
-fn short(value: f64) -> String {
+fn format_value(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
         ..10.0 => format!("{value:.3}"),
@@ -115,7 +130,7 @@ fn short(value: f64) -> String {
     }
 }
 
-fn text(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('"', "&quot;")
@@ -124,14 +139,14 @@ fn text(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measurements::{Run, summarise};
+    use crate::measurements::{Run, summarize};
 
     #[test]
-    fn a_page_names_everything_and_draws_every_run() {
+    fn page_escapes_names_and_plots_every_run() {
         let mut runs = [Run::default(), Run::default()];
         runs[0].add("a < b", "msg/s", 1.0);
         runs[1].add("a < b", "msg/s", 3.0);
-        let page = page(&summarise("A", ROOST, &runs));
+        let page = render_page(&summarize("A", ROOST, &runs));
         assert!(
             page.contains("a &lt; b") && page.contains("2.000 msg/s"),
             "{page}"

@@ -13,13 +13,13 @@ use crate::target::Target;
 use crate::users::{self, Users};
 
 /// The environment variable that names the binary under test.
-const BINARY: &str = "ROOST_BIN";
+const BINARY_ENV: &str = "ROOST_BIN";
 /// The metric that counts the syncs of a node's write-ahead log.
-const SYNCS: &str = "roost_storage_sync_latency_seconds_count";
+const SYNCS_METRIC: &str = "roost_storage_sync_latency_seconds_count";
 /// Time for a node to stop on request, before it is killed.
-const GRACE: Duration = Duration::from_secs(20);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Time-out until the nodes are ready. It is long, because row G measures a start over much data.
-const READY_WITHIN: Duration = Duration::from_secs(300);
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Nodes of a cluster, unless more join it.
 pub(crate) const NODES: u16 = 3;
 /// Settings for loads that few users send.
@@ -49,37 +49,41 @@ impl Roost {
     /// # Errors
     /// As [`Roost::start`].
     pub(crate) async fn start_with(plan: &Plan, shards: u32, toml: &str) -> Result<Self> {
-        Self::start_first(plan, shards, toml, NODES).await
+        Self::start_initial_nodes(plan, shards, toml, NODES).await
     }
 
     /// As [`Roost::start`], with room for more nodes, up to `nodes` in all, that are not started yet.
     ///
     /// # Errors
     /// As [`Roost::start`].
-    pub(crate) async fn start_to_grow(plan: &Plan, shards: u32, nodes: u16) -> Result<Self> {
-        Self::start_first(plan, shards, UNLIMITED, nodes).await
+    pub(crate) async fn start_with_spare_nodes(
+        plan: &Plan,
+        shards: u32,
+        nodes: u16,
+    ) -> Result<Self> {
+        Self::start_initial_nodes(plan, shards, UNLIMITED, nodes).await
     }
 
-    async fn start_first(plan: &Plan, shards: u32, toml: &str, nodes: u16) -> Result<Self> {
-        let directory = plan.cluster();
-        let binary = std::env::var_os(BINARY)
-            .with_context(|| format!("{BINARY} must name the roost binary to measure"))?;
+    async fn start_initial_nodes(plan: &Plan, shards: u32, toml: &str, nodes: u16) -> Result<Self> {
+        let directory = plan.cluster_dir();
+        let binary = std::env::var_os(BINARY_ENV)
+            .with_context(|| format!("{BINARY_ENV} must name the roost binary to measure"))?;
         if directory.exists() {
             fs::remove_dir_all(&directory)?;
         }
         let mut config = Config::new(binary, &directory)
             .nodes(nodes)
-            .founders(NODES)
+            .bootstrap_nodes(NODES)
             .shards(shards)
-            .ready_timeout(READY_WITHIN)
+            .ready_timeout(READY_TIMEOUT)
             .base_port(free_base_port(nodes)?)
             .toml(toml);
         let mut certificate = None;
         if plan.tls {
             fs::create_dir_all(&directory)?;
-            let made = Certificate::make(&directory, CERTIFICATE_DAYS)?;
-            config = config.tls(&made.certificate, made.key);
-            certificate = Some(made.certificate);
+            let generated = Certificate::generate(&directory, CERTIFICATE_DAYS)?;
+            config = config.tls(&generated.certificate, generated.key);
+            certificate = Some(generated.certificate);
         }
         let mut cluster = Cluster::prepare(config)?;
         for k in 1..=NODES {
@@ -108,7 +112,7 @@ impl Roost {
     pub(crate) fn target(&self) -> Target {
         Target {
             name: ROOST,
-            rival: None,
+            baseline_protocol: None,
             servers: self.running().map(Node::client_url).collect(),
             certificate: self.certificate.clone(),
             pids: self.running().filter_map(Node::pid).collect(),
@@ -119,7 +123,7 @@ impl Roost {
     ///
     /// # Errors
     /// When an account cannot be created.
-    pub(crate) async fn add(&self, users: Users) -> Result<()> {
+    pub(crate) async fn add_users(&self, users: Users) -> Result<()> {
         users::add(&self.admin_urls(), &self.cluster.admin_token()?, users).await
     }
 
@@ -133,17 +137,17 @@ impl Roost {
     /// # Errors
     /// When a node does not answer.
     pub(crate) async fn syncs(&self) -> Result<f64> {
-        self.sum(SYNCS).await
+        self.sum_metric(SYNCS_METRIC).await
     }
 
     /// The sum of a metric of all nodes.
     ///
     /// # Errors
     /// When a node does not answer, or does not have the metric.
-    pub(crate) async fn sum(&self, name: &str) -> Result<f64> {
+    pub(crate) async fn sum_metric(&self, name: &str) -> Result<f64> {
         let mut sum = 0.0;
         for node in self.running() {
-            sum += metric(&node.get("/metrics").await?.body, name)
+            sum += parse_metric(&node.get("/metrics").await?.body, name)
                 .with_context(|| format!("{} has no {name}", node.name()))?;
         }
         Ok(sum)
@@ -154,7 +158,7 @@ impl Roost {
     /// # Errors
     /// When the directory cannot be read.
     pub(crate) fn disk_bytes(&self) -> Result<u64> {
-        size(&self.directory)
+        directory_bytes(&self.directory)
     }
 
     /// Stops the nodes and removes their data.
@@ -162,23 +166,23 @@ impl Roost {
     /// # Errors
     /// When the nodes cannot be stopped.
     pub(crate) async fn stop(mut self) -> Result<()> {
-        self.cluster.stop(GRACE).await?;
+        self.cluster.stop(STOP_GRACE_PERIOD).await?;
         fs::remove_dir_all(&self.directory)?;
         Ok(())
     }
 }
 
-fn metric(text: &str, name: &str) -> Option<f64> {
+fn parse_metric(text: &str, name: &str) -> Option<f64> {
     let line = text.lines().find(|line| line.starts_with(name))?;
     line.rsplit(' ').next()?.parse().ok()
 }
 
-fn size(path: &Path) -> Result<u64> {
+fn directory_bytes(path: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => bytes += size(&entry.path())?,
+            Ok(metadata) if metadata.is_dir() => bytes += directory_bytes(&entry.path())?,
             Ok(metadata) => bytes += metadata.len(),
             // The store may remove files during the scan.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
@@ -193,9 +197,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metric_is_found_by_its_name() {
-        let text = format!("# HELP {SYNCS} x\n{SYNCS} 42\nother 7\n");
-        assert_eq!(metric(&text, SYNCS), Some(42.0));
-        assert_eq!(metric(&text, "absent"), None);
+    fn finds_metric_by_name() {
+        let text = format!("# HELP {SYNCS_METRIC} x\n{SYNCS_METRIC} 42\nother 7\n");
+        assert_eq!(parse_metric(&text, SYNCS_METRIC), Some(42.0));
+        assert_eq!(parse_metric(&text, "absent"), None);
     }
 }

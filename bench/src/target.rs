@@ -9,7 +9,7 @@ pub(crate) struct Target {
     /// The name among the measured systems.
     pub(crate) name: &'static str,
     /// The protocol of a rival. `None`: Roost's own.
-    pub(crate) rival: Option<Protocol>,
+    pub(crate) baseline_protocol: Option<Protocol>,
     /// URLs of Roost, `host:port` of others.
     pub(crate) servers: Vec<String>,
     /// The certificate of Roost's servers, as a PEM file. `None`: without TLS.

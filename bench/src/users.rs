@@ -13,11 +13,11 @@ use tonic::transport::{Channel, Endpoint};
 use crate::progress;
 
 /// Calls in flight while accounts are added: enough for many accounts in one proposal of each shard.
-const ADDING_AT_A_TIME: usize = 256;
+const ADD_CONCURRENCY: usize = 256;
 /// Accounts between two progress messages.
-const SAY_EVERY: u32 = 50_000;
+const ACCOUNTS_PER_PROGRESS_LINE: u32 = 50_000;
 /// The numbers of sending users start here, those of receiving users at 0.
-pub(crate) const SENDERS_FROM: u32 = 50_000_000;
+pub(crate) const FIRST_SENDER: u32 = 50_000_000;
 /// The number that the first device of an account gets.
 pub(crate) const DEVICE: u32 = 1;
 /// The prefix that makes a user's number a phone number.
@@ -79,11 +79,11 @@ pub(crate) fn credentials(user: u32) -> Credentials {
 
 /// Adds an account with one device for each user.
 pub(crate) async fn add(servers: &[String], token: &str, users: Users) -> Result<()> {
-    add_as(servers, token, users, |user| (name(user), key(user))).await
+    add_with(servers, token, users, |user| (name(user), key(user))).await
 }
 
 /// The same with these names and keys. The calls are spread over all nodes.
-pub(crate) async fn add_as(
+pub(crate) async fn add_with(
     servers: &[String],
     token: &str,
     users: Users,
@@ -104,12 +104,14 @@ pub(crate) async fn add_as(
             let channel = &channels[user as usize % channels.len()];
             add_one(channel, token, account(user))
         })
-        .buffer_unordered(ADDING_AT_A_TIME);
+        .buffer_unordered(ADD_CONCURRENCY);
     for count in 1_u32.. {
-        let Some(one) = added.next().await else { break };
-        one?;
-        if count.is_multiple_of(SAY_EVERY) {
-            progress::show("accounts", &format!("{count} of {}", users.count));
+        let Some(result) = added.next().await else {
+            break;
+        };
+        result?;
+        if count.is_multiple_of(ACCOUNTS_PER_PROGRESS_LINE) {
+            progress::log("accounts", &format!("{count} of {}", users.count));
         }
     }
     Ok(())
@@ -139,13 +141,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_the_number() {
+    fn user_number_round_trips_through_name() {
         assert_eq!(number(&name(90_000_017)), Some(90_000_017));
         assert_eq!(number("+4915100000001"), None);
     }
 
     #[test]
-    fn parts_cover_all_and_differ_by_one_at_most() {
+    fn split_covers_all_users_evenly() {
         let parts = Users::new(10, 50).split(3);
         let all: Vec<u32> = parts.iter().flat_map(|part| part.iter()).collect();
         assert_eq!(all, (10..60).collect::<Vec<_>>());

@@ -15,14 +15,14 @@ use crate::target::Target;
 
 /// A system under load that is warm.
 pub(crate) struct Window<'a> {
-    row: &'a str,
+    scenario: &'a str,
     target: &'a Target,
     plan: &'a Plan,
     fleet: Fleet,
 }
 
 /// What was counted in the window.
-pub(crate) struct Counted {
+pub(crate) struct WindowResult {
     /// The figures that all systems have.
     pub(crate) run: Run,
     pub(crate) outcome: Outcome,
@@ -38,16 +38,16 @@ impl<'a> Window<'a> {
     /// # Errors
     /// When a generator fails.
     pub(crate) async fn open(
-        row: &'a str,
+        scenario: &'a str,
         target: &'a Target,
         load: Load,
         plan: &'a Plan,
     ) -> Result<Self> {
         let mut fleet = Fleet::start(target, load, plan.processes).await?;
-        fleet.order(Order::Go).await?;
+        fleet.broadcast(Order::Go).await?;
         fleet.run_for(plan.warm_up(), |_, _| ()).await?;
         Ok(Self {
-            row,
+            scenario,
             target,
             plan,
             fleet,
@@ -58,40 +58,47 @@ impl<'a> Window<'a> {
     ///
     /// # Errors
     /// When a generator or a server fails, or no message was done.
-    pub(crate) async fn measure(mut self) -> Result<Counted> {
+    pub(crate) async fn measure(mut self) -> Result<WindowResult> {
         let pids = &self.target.pids;
         let (before, own_before) = (procfs::usage(pids)?, own_cpu(&self.fleet)?);
         let wire_before = procfs::loopback_bytes()?;
         let start = Instant::now();
-        self.fleet.order(Order::Measure).await?;
+        self.fleet.broadcast(Order::Measure).await?;
         let flame = self.plan.flame().map(|flame| flame.record(pids));
         let flame = flame.transpose()?;
-        let say = |time, done| say(self.row, self.target, &before, time, done);
-        self.fleet.run_for(self.plan.measured(), say).await?;
+        let on_progress =
+            |time, done| log_progress(self.scenario, self.target, &before, time, done);
+        self.fleet
+            .run_for(self.plan.measure_duration(), on_progress)
+            .await?;
         let after = procfs::usage(pids)?;
         let wire = procfs::loopback_bytes()? - wire_before;
         let own_cpu = own_cpu(&self.fleet)? - own_before;
-        let took = start.elapsed().as_secs_f64();
+        let elapsed = start.elapsed().as_secs_f64();
         let outcome = self.fleet.stop().await?;
-        flame.map_or(Ok(()), |recording| recording.draw(self.row))?;
-        ensure!(outcome.done > 0, "no message was done in {took:.0} s");
+        flame.map_or(Ok(()), |recording| recording.render(self.scenario))?;
+        ensure!(outcome.done > 0, "no message was done in {elapsed:.0} s");
 
         let messages = outcome.done as f64;
         let cpu = (after.cpu - before.cpu).as_secs_f64();
         let mut run = Run::default();
-        run.add("rate", "msg/s", messages / took);
+        run.add("rate", "msg/s", messages / elapsed);
         run.add("per server CPU-second", "msg/CPU-s", messages / cpu);
-        run.add("server processor", "cores", cpu / took);
-        run.add("generator's share", "cores", own_cpu.as_secs_f64() / took);
-        latencies(&mut run, "accepted", &outcome.accepted);
-        latencies(&mut run, "delivered", &outcome.delivered);
-        latencies(&mut run, "told", &outcome.told);
+        run.add("server processor", "cores", cpu / elapsed);
+        run.add(
+            "generator's share",
+            "cores",
+            own_cpu.as_secs_f64() / elapsed,
+        );
+        add_latencies(&mut run, "accepted", &outcome.accepted);
+        add_latencies(&mut run, "delivered", &outcome.delivered);
+        add_latencies(&mut run, "told", &outcome.told);
         run.add(
             "on the wire, clients and nodes",
             "bytes per message",
             wire as f64 / messages,
         );
-        Ok(Counted {
+        Ok(WindowResult {
             run,
             outcome,
             written_bytes: after.written_bytes - before.written_bytes,
@@ -100,14 +107,15 @@ impl<'a> Window<'a> {
     }
 }
 
-fn say(row: &str, target: &Target, before: &Usage, time: Duration, done: u64) {
+fn log_progress(scenario: &str, target: &Target, before: &Usage, time: Duration, done: u64) {
     let cpu = procfs::usage(&target.pids).map(|usage| usage.cpu - before.cpu);
     let cpu = cpu.unwrap_or_default().as_secs_f64();
     let time = time.as_secs_f64();
     let (rate, per_cpu) = (done as f64 / time, done as f64 / cpu.max(0.01));
     let name = target.name;
-    let what = format!("{name} {time:3.0} s: {rate:.0} msg/s, {per_cpu:.0} per server CPU-second");
-    progress::show(row, &what);
+    let message =
+        format!("{name} {time:3.0} s: {rate:.0} msg/s, {per_cpu:.0} per server CPU-second");
+    progress::log(scenario, &message);
 }
 
 /// Processor time of the generators and of this process.
@@ -117,12 +125,12 @@ fn own_cpu(fleet: &Fleet) -> Result<Duration> {
     Ok(procfs::usage(&pids)?.cpu)
 }
 
-fn latencies(run: &mut Run, what: &str, latencies: &Latencies) {
+fn add_latencies(run: &mut Run, stage: &str, latencies: &Latencies) {
     if latencies.is_empty() {
         return;
     }
     for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
         let latency_ms = latencies.quantile_ms(quantile);
-        run.add(format!("{what} {name}"), "ms", latency_ms);
+        run.add(format!("{stage} {name}"), "ms", latency_ms);
     }
 }

@@ -18,20 +18,20 @@ use roost_proto::accounts::{
     AccountDevice, CreateLinkCodeRequest, LinkDeviceRequest, ListDevicesRequest, Registration,
     RemoveDeviceRequest, RequestPinRequest, VerifyPinRequest,
 };
-use roost_proto::status::error_in;
+use roost_proto::status::decode_error;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
-use crate::test_cluster::{Servers, until};
+use crate::test_cluster::{Servers, poll_until};
 
 /// Time-out of one call. A node tries for 10 s to reach the leader of a shard.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Limit until any node answers a call, including the recovery from a fault.
-const ANSWER_LIMIT: Duration = Duration::from_secs(180);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The final answer to a call: the result, or the code of the rejection.
-pub type Answer<T> = Result<T, Code>;
+pub type CallResult<T> = Result<T, Code>;
 
 type Stub = AccountsClient<Channel>;
 
@@ -39,7 +39,7 @@ type Stub = AccountsClient<Channel>;
 #[derive(Clone, Debug)]
 pub struct Accounts {
     nodes: Vec<Endpoint>,
-    next: Arc<AtomicUsize>,
+    next_node: Arc<AtomicUsize>,
 }
 
 /// A request for a PIN that a node has accepted.
@@ -66,20 +66,20 @@ impl Accounts {
         let nodes = nodes.map(|node| node.local_address(Some(from)));
         Ok(Self {
             nodes: nodes.collect(),
-            next: Arc::default(),
+            next_node: Arc::default(),
         })
     }
 
     /// Requests a PIN once. `None` if there is no answer: the text message may be sent nevertheless.
-    pub async fn request_pin(&self, phone: &str) -> Option<Answer<PinRequest>> {
-        let secret = Credentials::draw_key();
+    pub async fn request_pin(&self, phone: &str) -> Option<CallResult<PinRequest>> {
+        let secret = Credentials::generate_key();
         let request = RequestPinRequest {
             phone: phone.to_owned(),
             secret: secret.clone(),
             country: String::new(),
         };
         let call = async |mut client: Stub| client.request_pin(request.clone()).await;
-        let response = self.ask(&call).await?;
+        let response = self.call_once(&call).await?;
         Some(response.map(|sent| PinRequest {
             user: sent.user,
             secret,
@@ -96,7 +96,7 @@ impl Accounts {
         pin: &str,
         name: &str,
         key: &Bytes,
-    ) -> Result<Answer<Registration>> {
+    ) -> Result<CallResult<Registration>> {
         let request = VerifyPinRequest {
             user: request.user.clone(),
             secret: request.secret.clone(),
@@ -107,7 +107,7 @@ impl Accounts {
             server_key: Bytes::new(),
         };
         let call = async |mut client: Stub| client.verify_pin(request.clone()).await;
-        self.answer(call).await
+        self.call_with_retry(call).await
     }
 
     /// Adds a device with a code. The call is repeated until there is an answer.
@@ -120,7 +120,7 @@ impl Accounts {
         code: &str,
         name: &str,
         key: &Bytes,
-    ) -> Result<Answer<Registration>> {
+    ) -> Result<CallResult<Registration>> {
         let request = LinkDeviceRequest {
             user: user.to_owned(),
             code: code.to_owned(),
@@ -129,19 +129,19 @@ impl Accounts {
             ..LinkDeviceRequest::default()
         };
         let call = async |mut client: Stub| client.link_device(request.clone()).await;
-        self.answer(call).await
+        self.call_with_retry(call).await
     }
 
     /// A code with which one device can join the account of `by`.
     ///
     /// # Errors
     /// When no node answers in time.
-    pub async fn create_link_code(&self, by: &Credentials) -> Result<Answer<String>> {
+    pub async fn create_link_code(&self, credentials: &Credentials) -> Result<CallResult<String>> {
         let call = async |mut client: Stub| {
-            let request = signed(CreateLinkCodeRequest {}, by)?;
+            let request = authenticated_request(CreateLinkCodeRequest {}, credentials)?;
             client.create_link_code(request).await
         };
-        let response = self.answer(call).await?;
+        let response = self.call_with_retry(call).await?;
         Ok(response.map(|link| link.code))
     }
 
@@ -149,12 +149,15 @@ impl Accounts {
     ///
     /// # Errors
     /// When no node answers in time.
-    pub async fn list_devices(&self, by: &Credentials) -> Result<Answer<Vec<AccountDevice>>> {
+    pub async fn list_devices(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<CallResult<Vec<AccountDevice>>> {
         let call = async |mut client: Stub| {
-            let request = signed(ListDevicesRequest {}, by)?;
+            let request = authenticated_request(ListDevicesRequest {}, credentials)?;
             client.list_devices(request).await
         };
-        let response = self.answer(call).await?;
+        let response = self.call_with_retry(call).await?;
         Ok(response.map(|list| list.devices))
     }
 
@@ -162,40 +165,47 @@ impl Accounts {
     ///
     /// # Errors
     /// When no node answers in time.
-    pub async fn remove_device(&self, by: &Credentials, name: &str) -> Result<Answer<()>> {
+    pub async fn remove_device(
+        &self,
+        credentials: &Credentials,
+        name: &str,
+    ) -> Result<CallResult<()>> {
         let call = async |mut client: Stub| {
             let name = name.to_owned();
-            let request = signed(RemoveDeviceRequest { name }, by)?;
+            let request = authenticated_request(RemoveDeviceRequest { name }, credentials)?;
             client.remove_device(request).await
         };
-        let response = self.answer(call).await?;
+        let response = self.call_with_retry(call).await?;
         Ok(response.map(drop))
     }
 
-    async fn answer<T>(
+    async fn call_with_retry<T>(
         &self,
         call: impl AsyncFn(Stub) -> Result<Response<T>, Status>,
-    ) -> Result<Answer<T>> {
-        let what = "an answer of the accounts service";
-        until(ANSWER_LIMIT, what, async || Ok(self.ask(&call).await)).await
+    ) -> Result<CallResult<T>> {
+        let description = "an answer of the accounts service";
+        poll_until(RESPONSE_TIMEOUT, description, async || {
+            Ok(self.call_once(&call).await)
+        })
+        .await
     }
 
     /// Asks the next node once. `None` if it cannot answer now, or its answer was lost.
-    async fn ask<T>(
+    async fn call_once<T>(
         &self,
         call: &impl AsyncFn(Stub) -> Result<Response<T>, Status>,
-    ) -> Option<Answer<T>> {
-        let next = self.next.fetch_add(1, Ordering::Relaxed);
+    ) -> Option<CallResult<T>> {
+        let next = self.next_node.fetch_add(1, Ordering::Relaxed);
         let node = &self.nodes[next % self.nodes.len()];
-        let called = async {
+        let attempt = async {
             let channel = node.connect().await.ok()?;
             Some(call(AccountsClient::new(channel)).await)
         };
         // A paused node accepts connections and does not go on.
-        match timeout(CALL_TIMEOUT, called).await.ok()?? {
+        match timeout(CALL_TIMEOUT, attempt).await.ok()?? {
             Ok(response) => Some(Ok(response.into_inner())),
             Err(status) => {
-                let error = error_in(&status)?;
+                let error = decode_error(&status)?;
                 // TOO_MANY_REQUESTS is about the caller, so other nodes give the same answer.
                 let is_final = !error.retryable || error.code() == Code::TooManyRequests;
                 is_final.then(|| Err(error.code()))
@@ -205,9 +215,9 @@ impl Accounts {
 }
 
 /// A request with the credentials of a device.
-fn signed<T>(message: T, by: &Credentials) -> Result<Request<T>, Status> {
-    let key = STANDARD.encode(&by.key);
-    let login = STANDARD.encode(format!("{}/{}:{key}", by.user, by.device));
+fn authenticated_request<T>(message: T, credentials: &Credentials) -> Result<Request<T>, Status> {
+    let key = STANDARD.encode(&credentials.key);
+    let login = STANDARD.encode(format!("{}/{}:{key}", credentials.user, credentials.device));
     let header = format!("Basic {login}").parse();
     let header = header.map_err(|_| Status::internal("the credentials are no header"))?;
     let mut request = Request::new(message);

@@ -25,7 +25,7 @@ impl Backups {
     ///
     /// # Errors
     /// When there is no binary to test, or no room for files.
-    pub async fn of(cluster: &TestCluster) -> Result<Self> {
+    pub async fn create(cluster: &TestCluster) -> Result<Self> {
         let cli = Cli::new(&cluster.local, cluster.directory())?;
         let directory = tempfile::tempdir_in(cluster.directory())?.keep();
         let key_file = directory.join("key");
@@ -53,8 +53,8 @@ impl Backups {
     /// When it does not start or does not end in time.
     pub async fn run(&self, command: &[&str], options: &[&str]) -> Result<Output> {
         let key_file = self.key_file.display().to_string();
-        let words = [command, &[&self.location, "--key-file", &key_file], options].concat();
-        self.cli.run(&words).await
+        let args = [command, &[&self.location, "--key-file", &key_file], options].concat();
+        self.cli.run(&args).await
     }
 
     /// Runs `roost restore` with the settings of a node that does not run.

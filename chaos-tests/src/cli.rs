@@ -12,10 +12,10 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::test_cluster::{binary, within};
+use crate::test_cluster::{binary, with_timeout};
 
 /// Limit for a call that has no other limit.
-const CALL_LIMIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Exit code: success.
 pub const OK: i32 = 0;
@@ -62,7 +62,7 @@ impl Cli {
     /// When there is no binary to test.
     pub fn new(cluster: &Cluster, directory: &Path) -> Result<Self> {
         let token = cluster.node(1).admin_token_file();
-        Self::at(
+        Self::from_servers(
             &cluster.client_urls(),
             &cluster.admin_urls(),
             directory,
@@ -74,7 +74,7 @@ impl Cli {
     ///
     /// # Errors
     /// When there is no binary to test.
-    pub fn at(
+    pub fn from_servers(
         servers: &[String],
         admin_servers: &[String],
         directory: &Path,
@@ -93,7 +93,7 @@ impl Cli {
 
     /// The same calls through one server.
     #[must_use]
-    pub fn through(&self, server: impl Into<String>) -> Self {
+    pub fn with_server(&self, server: impl Into<String>) -> Self {
         Self {
             servers: server.into(),
             ..self.clone()
@@ -102,7 +102,7 @@ impl Cli {
 
     /// The same calls of an administrator through one server.
     #[must_use]
-    pub fn admin_through(&self, admin_server: impl Into<String>) -> Self {
+    pub fn with_admin_server(&self, admin_server: impl Into<String>) -> Self {
         Self {
             admin_servers: admin_server.into(),
             ..self.clone()
@@ -148,10 +148,10 @@ impl Cli {
         &self.credentials
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
         command
-            .args(words)
+            .args(args)
             // The caller's own settings must not have an effect, and no default token may be found.
             .env_remove("ROOST_SERVER")
             .env_remove("ROOST_ADMIN_TOKEN_FILE")
@@ -164,7 +164,7 @@ impl Cli {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        if needs_credentials(words) {
+        if needs_credentials(args) {
             command.arg("--credentials").arg(&self.credentials);
         }
         if let Some(ca) = &self.ca {
@@ -180,18 +180,18 @@ impl Cli {
     ///
     /// # Errors
     /// When it does not start or does not end in time.
-    pub async fn run(&self, words: &[&str]) -> Result<Output> {
-        let child = self.command(words).spawn().context("cannot start roost")?;
-        finish(child, words.join(" "), CALL_LIMIT).await
+    pub async fn run(&self, args: &[&str]) -> Result<Output> {
+        let child = self.command(args).spawn().context("cannot start roost")?;
+        collect_output(child, args.join(" "), COMMAND_TIMEOUT).await
     }
 
     /// Runs a command to its end with `input` on its standard input.
     ///
     /// # Errors
     /// When it does not start or does not end in time.
-    pub async fn run_with_input(&self, words: &[&str], input: &[u8]) -> Result<Output> {
+    pub async fn run_with_input(&self, args: &[&str], input: &[u8]) -> Result<Output> {
         let mut child = self
-            .command(words)
+            .command(args)
             .stdin(Stdio::piped())
             .spawn()
             .context("cannot start roost")?;
@@ -200,7 +200,8 @@ impl Cli {
             // A command that ends before it has read everything reports that by its exit code.
             let _ = stdin.write_all(input).await;
         };
-        let (output, ()) = futures::join!(finish(child, words.join(" "), CALL_LIMIT), feed);
+        let (output, ()) =
+            futures::join!(collect_output(child, args.join(" "), COMMAND_TIMEOUT), feed);
         output
     }
 
@@ -209,9 +210,9 @@ impl Cli {
     ///
     /// # Errors
     /// When it does not start.
-    pub fn start_with_input(&self, words: &[&str]) -> Result<(ChildStdin, Running)> {
-        let mut command = self.command(words);
-        let mut running = Running::start(command.stdin(Stdio::piped()), words)?;
+    pub fn start_with_input(&self, args: &[&str]) -> Result<(ChildStdin, Running)> {
+        let mut command = self.command(args);
+        let mut running = Running::start(command.stdin(Stdio::piped()), args)?;
         let stdin = running.child.stdin.take();
         Ok((stdin.context("standard input is no pipe")?, running))
     }
@@ -220,15 +221,15 @@ impl Cli {
     ///
     /// # Errors
     /// When it does not start.
-    pub fn start(&self, words: &[&str]) -> Result<Running> {
-        Running::start(&mut self.command(words), words)
+    pub fn start(&self, args: &[&str]) -> Result<Running> {
+        Running::start(&mut self.command(args), args)
     }
 }
 
 /// Whether the command uses or creates credentials of a device.
-fn needs_credentials(words: &[&str]) -> bool {
+fn needs_credentials(args: &[&str]) -> bool {
     matches!(
-        words.first(),
+        args.first(),
         Some(
             &"send"
                 | &"listen"
@@ -259,8 +260,8 @@ pub fn interrupt(child: &Child) -> Result<()> {
     )?)
 }
 
-async fn finish(mut child: Child, words: String, limit: Duration) -> Result<Output> {
-    let what = format!("roost {words}");
+async fn collect_output(mut child: Child, args: String, timeout: Duration) -> Result<Output> {
+    let description = format!("roost {args}");
     let mut stdout = child.stdout.take().context("standard output is no pipe")?;
     let mut stderr = child.stderr.take().context("standard error is no pipe")?;
     let (mut out, mut err) = (Vec::new(), Vec::new());
@@ -269,7 +270,7 @@ async fn finish(mut child: Child, words: String, limit: Duration) -> Result<Outp
         out.and(err)?;
         child.wait().await
     };
-    let status = within(limit, &what, all).await??;
+    let status = with_timeout(timeout, &description, all).await??;
     Ok(Output {
         code: status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&out).into_owned(),
@@ -310,17 +311,17 @@ impl Output {
 pub struct Running {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
-    words: String,
+    args: String,
 }
 
 impl Running {
-    fn start(command: &mut Command, words: &[&str]) -> Result<Self> {
+    fn start(command: &mut Command, args: &[&str]) -> Result<Self> {
         let mut child = command.spawn().context("cannot start roost")?;
         let stdout = child.stdout.take().context("standard output is no pipe")?;
         Ok(Self {
             child,
             lines: BufReader::new(stdout).lines(),
-            words: words.join(" "),
+            args: args.join(" "),
         })
     }
 
@@ -328,13 +329,13 @@ impl Running {
     ///
     /// # Errors
     /// When it does not end in time, or fails.
-    pub async fn finish(mut self, limit: Duration) -> Result<()> {
+    pub async fn finish(mut self, timeout: Duration) -> Result<()> {
         // Read the output anyway: a command fails if its output is not read.
         self.child.stdout = Some(self.lines.into_inner().into_inner());
-        let what = format!("the end of roost {}", self.words);
-        let output = within(limit, &what, self.child.wait_with_output()).await??;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "roost {}: {errors}", self.words);
+        let description = format!("the end of roost {}", self.args);
+        let output = with_timeout(timeout, &description, self.child.wait_with_output()).await??;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "roost {}: {stderr}", self.args);
         Ok(())
     }
 
@@ -342,10 +343,10 @@ impl Running {
     ///
     /// # Errors
     /// When no line arrives in time, the line is not JSON, or the command has ended.
-    pub async fn json(&mut self, limit: Duration) -> Result<Value> {
-        let what = format!("a line from roost {}", self.words);
-        let line = within(limit, &what, self.lines.next_line()).await??;
-        let line = line.with_context(|| format!("{what}: the command has ended"))?;
+    pub async fn json(&mut self, timeout: Duration) -> Result<Value> {
+        let description = format!("a line from roost {}", self.args);
+        let line = with_timeout(timeout, &description, self.lines.next_line()).await??;
+        let line = line.with_context(|| format!("{description}: the command has ended"))?;
         serde_json::from_str(&line).with_context(|| format!("not JSON: {line}"))
     }
 
@@ -353,20 +354,20 @@ impl Running {
     ///
     /// # Errors
     /// When the line does not arrive. The error contains the lines that did.
-    pub async fn shows(&mut self, wanted: &str, limit: Duration) -> Result<()> {
-        let what = format!("{wanted:?} from roost {}", self.words);
-        let mut before = Vec::new();
+    pub async fn wait_for_line(&mut self, expected: &str, timeout: Duration) -> Result<()> {
+        let description = format!("{expected:?} from roost {}", self.args);
+        let mut other_lines = Vec::new();
         let read = async {
             while let Some(line) = self.lines.next_line().await? {
-                if line == wanted {
+                if line == expected {
                     return Ok::<(), anyhow::Error>(());
                 }
-                before.push(line);
+                other_lines.push(line);
             }
-            bail!("{what}: the command has ended")
+            bail!("{description}: the command has ended")
         };
-        let shown = within(limit, &what, read).await.flatten();
-        shown.with_context(|| format!("the output was: {before:?}"))
+        let result = with_timeout(timeout, &description, read).await.flatten();
+        result.with_context(|| format!("the output was: {other_lines:?}"))
     }
 
     /// Sends SIGINT, as Ctrl-C does.
@@ -381,7 +382,7 @@ impl Running {
     ///
     /// # Errors
     /// When the system does not tell.
-    pub fn ended(&mut self) -> Result<bool> {
+    pub fn has_exited(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_some())
     }
 

@@ -27,11 +27,11 @@ pub struct Device {
 /// One run of a client: a client of the library from connect to drop, or one call of the command line. The number is unique
 /// within a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ClientRun(pub u64);
+pub struct ClientId(pub u64);
 
 /// A place in a user's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Place {
+pub struct MessageRef {
     /// The queue's incarnation; always 0 where the client does not show it.
     pub incarnation: u64,
     /// The sequence number within the incarnation.
@@ -53,7 +53,7 @@ impl Digest {
 /// The progress of a message, in the order in which ticks may follow each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Tick {
+pub enum DeliveryStatus {
     /// In the recipient's queue.
     Accepted,
     /// Acknowledged by one of the recipient's devices.
@@ -81,17 +81,17 @@ pub enum Event {
     /// A client starts.
     Started {
         /// Its number.
-        client: ClientRun,
+        client: ClientId,
         /// Its device.
         device: Device,
         /// The cursor that it starts with, which acknowledges everything up to it. `None`: it starts at the device's cursor
         /// on the server.
-        cursor: Option<Place>,
+        cursor: Option<MessageRef>,
     },
     /// A message is given to a client. The recipient must receive a client's messages in this order.
     Sent {
         /// The sending client.
-        client: ClientRun,
+        client: ClientId,
         /// The recipient.
         to: String,
         /// The message id.
@@ -104,18 +104,18 @@ pub enum Event {
     /// A message was accepted into the recipient's queue.
     Accepted {
         /// The sending client.
-        client: ClientRun,
+        client: ClientId,
         /// The recipient.
         to: String,
         /// The message id.
         id: String,
         /// Its place in the queue.
-        place: Place,
+        place: MessageRef,
     },
     /// A message was rejected.
     Rejected {
         /// The sending client.
-        client: ClientRun,
+        client: ClientId,
         /// The recipient.
         to: String,
         /// The message id.
@@ -128,9 +128,9 @@ pub enum Event {
     /// An entry was delivered.
     Delivered {
         /// The receiving client.
-        client: ClientRun,
+        client: ClientId,
         /// Its place in the queue.
-        place: Place,
+        place: MessageRef,
         /// The sender's device.
         from: Device,
         /// The message id.
@@ -141,54 +141,54 @@ pub enum Event {
     /// The client was told that entries are skipped: they have expired, or another device had them when the queue was full.
     Skipped {
         /// The client that was told.
-        client: ClientRun,
+        client: ClientId,
         /// First place of the range.
-        first: Place,
+        first: MessageRef,
         /// Last sequence number of the range, inclusive.
         last: u64,
     },
     /// The client requests the acknowledgement of everything up to a cursor.
     AckCalled {
         /// The requesting client.
-        client: ClientRun,
+        client: ClientId,
         /// The cursor.
-        cursor: Place,
+        cursor: MessageRef,
     },
     /// The server has committed the acknowledgement.
     AckCommitted {
         /// The requesting client.
-        client: ClientRun,
+        client: ClientId,
         /// The cursor.
-        cursor: Place,
+        cursor: MessageRef,
     },
     /// The client marks everything from a sender up to a cursor as read.
     ReadCalled {
         /// The reading client.
-        client: ClientRun,
+        client: ClientId,
         /// The sender of the messages.
         from: String,
         /// The cursor in the reader's own queue.
-        cursor: Place,
+        cursor: MessageRef,
     },
     /// The server has committed the read mark.
     ReadCommitted {
         /// The reading client.
-        client: ClientRun,
+        client: ClientId,
         /// The sender of the messages.
         from: String,
         /// The cursor in the reader's own queue.
-        cursor: Place,
+        cursor: MessageRef,
     },
     /// The sender was told the progress of a message.
     Ticked {
         /// The client that was told.
-        client: ClientRun,
+        client: ClientId,
         /// The recipient.
         to: String,
         /// The message id.
         id: String,
         /// The progress.
-        tick: Tick,
+        tick: DeliveryStatus,
     },
     /// The device has received everything that could still arrive. Messages that were accepted before must be among it.
     Drained {
@@ -198,7 +198,7 @@ pub enum Event {
     /// The client has waited for all its ticks.
     Settled {
         /// The client.
-        client: ClientRun,
+        client: ClientId,
     },
     /// The cluster was changed. Only for people who read the history.
     Fault {
@@ -262,7 +262,7 @@ struct Inner {
     path: PathBuf,
     start: Instant,
     file: Mutex<File>,
-    clients: AtomicU64,
+    next_client_id: AtomicU64,
 }
 
 impl fmt::Debug for History {
@@ -282,7 +282,7 @@ impl History {
                 path: path.to_owned(),
                 start: Instant::now(),
                 file: Mutex::new(File::create(path)?),
-                clients: AtomicU64::new(1),
+                next_client_id: AtomicU64::new(1),
             }),
         })
     }
@@ -316,8 +316,8 @@ impl History {
 
     /// Assigns a number to a new client and records its start.
     #[must_use]
-    pub fn start_client(&self, device: &Device, cursor: Option<Place>) -> ClientRun {
-        let client = ClientRun(self.inner.clients.fetch_add(1, Ordering::Relaxed));
+    pub fn start_client(&self, device: &Device, cursor: Option<MessageRef>) -> ClientId {
+        let client = ClientId(self.inner.next_client_id.fetch_add(1, Ordering::Relaxed));
         self.record(Event::Started {
             client,
             device: device.clone(),
@@ -353,21 +353,21 @@ mod tests {
     /// Goal: a history is read back as it was recorded. Method: write and read one record of each of the two most nested
     /// kinds.
     #[test]
-    fn a_history_reads_back_as_written() -> io::Result<()> {
+    fn history_round_trips() -> io::Result<()> {
         let directory = tempfile::tempdir()?;
         let history = History::create(&directory.path().join("history.jsonl"))?;
         let device = Device {
             user: "+15550001".to_owned(),
             device: 1,
         };
-        let place = Place {
+        let message_ref = MessageRef {
             incarnation: 1,
             seq: 7,
         };
-        let client = history.start_client(&device, Some(place));
+        let client = history.start_client(&device, Some(message_ref));
         let delivered = Event::Delivered {
             client,
-            place,
+            place: message_ref,
             from: device.clone(),
             id: "a".to_owned(),
             body: Digest::of(b"hello"),
@@ -378,7 +378,7 @@ mod tests {
         let started = Event::Started {
             client,
             device,
-            cursor: Some(place),
+            cursor: Some(message_ref),
         };
         assert_eq!(events, [started, delivered]);
         assert!(records[0].at_us <= records[1].at_us);

@@ -16,24 +16,24 @@ const HANDSHAKE: u8 = 22;
 const APPLICATION_DATA: u8 = 23;
 /// Position of the random number in the record that opens a connection: after the headers of record and message, and a
 /// version.
-const RANDOM_AT: usize = HEADER_BYTES + 4 + 2;
+const RANDOM_OFFSET: usize = HEADER_BYTES + 4 + 2;
 const RANDOM_BYTES: usize = 32;
 
 /// The two ends of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum End {
+pub enum Side {
     /// The node that opened the connection.
-    Caller,
+    Client,
     /// The node that accepted it.
-    Called,
+    Server,
 }
 
 /// The random number that identifies a connection, from the first bytes that its caller sent.
 #[must_use]
-pub fn random(bytes: &[u8]) -> Option<[u8; RANDOM_BYTES]> {
-    let random = bytes.get(RANDOM_AT..RANDOM_AT + RANDOM_BYTES)?;
-    let opens = bytes[0] == HANDSHAKE;
-    opens.then(|| random.try_into().ok()).flatten()
+pub fn client_random(bytes: &[u8]) -> Option<[u8; RANDOM_BYTES]> {
+    let random = bytes.get(RANDOM_OFFSET..RANDOM_OFFSET + RANDOM_BYTES)?;
+    let is_handshake = bytes[0] == HANDSHAKE;
+    is_handshake.then(|| random.try_into().ok()).flatten()
 }
 
 /// The file with the keys of all connections of a cluster.
@@ -48,34 +48,34 @@ impl KeyLog {
 
     /// The keys of what one end of a connection sends. `None` until the handshake has ended.
     #[must_use]
-    pub fn keys(&self, random: &[u8; RANDOM_BYTES], from: End) -> Option<Keys> {
+    pub fn keys(&self, random: &[u8; RANDOM_BYTES], from: Side) -> Option<TrafficKeys> {
         let label = match from {
-            End::Caller => "CLIENT_TRAFFIC_SECRET_0",
-            End::Called => "SERVER_TRAFFIC_SECRET_0",
+            Side::Client => "CLIENT_TRAFFIC_SECRET_0",
+            Side::Server => "SERVER_TRAFFIC_SECRET_0",
         };
-        let beginning = format!("{label} {} ", hex(random));
+        let prefix = format!("{label} {} ", hex(random));
         let log = fs::read_to_string(&self.0).ok()?;
-        let secret = log.lines().find_map(|line| line.strip_prefix(&beginning))?;
-        Keys::new(&unhex(secret)?)
+        let secret = log.lines().find_map(|line| line.strip_prefix(&prefix))?;
+        TrafficKeys::new(&unhex(secret)?)
     }
 }
 
 /// The keys of one direction of a connection.
 #[derive(Debug)]
-pub struct Keys {
+pub struct TrafficKeys {
     key: LessSafeKey,
     iv: [u8; NONCE_LEN],
     /// Number of records so far.
     records: u64,
 }
 
-impl Keys {
+impl TrafficKeys {
     fn new(secret: &[u8]) -> Option<Self> {
         let secret = Prk::new_less_safe(HKDF_SHA384, secret);
-        let key = label("key", AES_256_GCM.key_len());
+        let key = hkdf_label("key", AES_256_GCM.key_len());
         let key = [key.as_slice()];
         let key: UnboundKey = secret.expand(&key, &AES_256_GCM).ok()?.into();
-        let iv = label("iv", NONCE_LEN);
+        let iv = hkdf_label("iv", NONCE_LEN);
         // The first bytes do not depend on the number of bytes that are taken.
         let mut bytes = [0; 32];
         let iv = [iv.as_slice()];
@@ -92,7 +92,7 @@ impl Keys {
     }
 
     /// Decrypts the next record. `None` if it has other keys, as those of the handshake have.
-    fn open(&mut self, header: &[u8], payload: &[u8]) -> Option<Vec<u8>> {
+    fn decrypt(&mut self, header: &[u8], payload: &[u8]) -> Option<Vec<u8>> {
         let mut nonce = self.iv;
         let number = self.records.to_be_bytes();
         for (byte, number) in nonce.iter_mut().rev().zip(number.iter().rev()) {
@@ -100,17 +100,17 @@ impl Keys {
         }
         let mut payload = payload.to_vec();
         let nonce = Nonce::assume_unique_for_key(nonce);
-        let opened = self
+        let plaintext = self
             .key
             .open_in_place(nonce, Aad::from(header), &mut payload);
-        let mut opened = opened.ok()?.to_vec();
+        let mut plaintext = plaintext.ok()?.to_vec();
         self.records += 1;
         // The data is followed by its type and by zeros.
-        while opened.last() == Some(&0) {
-            opened.pop();
+        while plaintext.last() == Some(&0) {
+            plaintext.pop();
         }
-        Some(match opened.pop() {
-            Some(APPLICATION_DATA) => opened,
+        Some(match plaintext.pop() {
+            Some(APPLICATION_DATA) => plaintext,
             _ => Vec::new(),
         })
     }
@@ -118,39 +118,39 @@ impl Keys {
 
 /// Decrypts what one end of a connection sends.
 #[derive(Debug, Default)]
-pub struct Direction {
+pub struct Decryptor {
     bytes: Vec<u8>,
-    keys: Option<Keys>,
+    keys: Option<TrafficKeys>,
 }
 
-impl Direction {
+impl Decryptor {
     /// Adds bytes, and returns the data of the records that they complete. `keys` is called until it has the keys.
-    pub fn take(&mut self, bytes: &[u8], keys: impl Fn() -> Option<Keys>) -> Vec<u8> {
+    pub fn feed(&mut self, bytes: &[u8], keys: impl Fn() -> Option<TrafficKeys>) -> Vec<u8> {
         self.bytes.extend_from_slice(bytes);
-        let (mut data, mut done) = (Vec::new(), 0);
-        while let Some(header) = self.bytes.get(done..done + HEADER_BYTES) {
+        let (mut data, mut consumed) = (Vec::new(), 0);
+        while let Some(header) = self.bytes.get(consumed..consumed + HEADER_BYTES) {
             let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
-            let begin = done + HEADER_BYTES;
-            let Some(payload) = self.bytes.get(begin..begin + length) else {
+            let start = consumed + HEADER_BYTES;
+            let Some(payload) = self.bytes.get(start..start + length) else {
                 break;
             };
             if header[0] == APPLICATION_DATA {
                 self.keys = self.keys.take().or_else(&keys);
-                let opened = self
+                let plaintext = self
                     .keys
                     .as_mut()
-                    .and_then(|keys| keys.open(header, payload));
-                data.extend(opened.unwrap_or_default());
+                    .and_then(|keys| keys.decrypt(header, payload));
+                data.extend(plaintext.unwrap_or_default());
             }
-            done = begin + length;
+            consumed = start + length;
         }
-        self.bytes.drain(..done);
+        self.bytes.drain(..consumed);
         data
     }
 }
 
 /// The purpose of a derived key (HKDF-Expand-Label in RFC 8446).
-fn label(purpose: &str, length: usize) -> Vec<u8> {
+fn hkdf_label(purpose: &str, length: usize) -> Vec<u8> {
     let purpose = format!("tls13 {purpose}");
     let mut label = vec![0, length as u8, purpose.len() as u8];
     label.extend(purpose.as_bytes());
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     /// A record as a node sends it.
-    fn seal(keys: &mut Keys, data: &[u8], kind: u8) -> Vec<u8> {
+    fn seal(keys: &mut TrafficKeys, data: &[u8], kind: u8) -> Vec<u8> {
         let mut record = [data, &[kind, 0, 0]].concat();
         let length = (record.len() + AES_256_GCM.tag_len()) as u16;
         let mut header = vec![APPLICATION_DATA, 3, 3];
@@ -196,7 +196,7 @@ mod tests {
     /// Goal: only the data of a connection is read, in any pieces. Method: records of the handshake, with other keys, come
     /// first, and a message of TLS itself is between two pieces of data.
     #[test]
-    fn the_data_of_a_connection_is_read() {
+    fn decrypts_only_application_data() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("keys");
         let secret = [7; 48];
@@ -207,22 +207,22 @@ mod tests {
         fs::write(&file, log).unwrap();
         let mut hello = vec![HANDSHAKE, 3, 1, 0, 38, 1, 0, 0, 34, 3, 3];
         hello.extend([1; 32]);
-        let random = random(&hello).unwrap();
+        let random = client_random(&hello).unwrap();
         let mut stream = hello;
         stream.extend(seal(
-            &mut Keys::new(&[9; 48]).unwrap(),
+            &mut TrafficKeys::new(&[9; 48]).unwrap(),
             b"certificate",
             HANDSHAKE,
         ));
-        let mut keys = Keys::new(&secret).unwrap();
+        let mut keys = TrafficKeys::new(&secret).unwrap();
         stream.extend(seal(&mut keys, b"first, ", APPLICATION_DATA));
         stream.extend(seal(&mut keys, b"ticket", HANDSHAKE));
         stream.extend(seal(&mut keys, b"second", APPLICATION_DATA));
         let log = KeyLog::new(file);
-        let mut direction = Direction::default();
-        let pieces = stream.chunks(10);
+        let mut decryptor = Decryptor::default();
+        let chunks = stream.chunks(10);
         let read =
-            pieces.flat_map(|piece| direction.take(piece, || log.keys(&random, End::Caller)));
+            chunks.flat_map(|chunk| decryptor.feed(chunk, || log.keys(&random, Side::Client)));
         assert_eq!(read.collect::<Vec<u8>>(), b"first, second");
     }
 }

@@ -7,49 +7,52 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use roost_client::{
-    Answer, AttachOptions, Client, Credentials, Cursor, Incoming, Options, SendHandle, SendOptions,
-    Status,
+    AttachOptions, Client, Credentials, Cursor, Incoming, Options, SendHandle, SendOptions,
+    SendResult, Status,
 };
 use tokio::sync::Mutex;
 
-use crate::history::{ClientRun, Device, Digest, Event, History, Place, Tick};
-use crate::test_cluster::{device, within};
+use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
+use crate::test_cluster::{device, with_timeout};
 
 /// Number of entries after which [`Witness::receive`] acknowledges. Less than the client's window.
-const ACK_EVERY: usize = 100;
+const ACK_INTERVAL_ENTRIES: usize = 100;
 
 /// A client that records a history. It has one number there for its whole life.
 #[derive(Debug)]
-pub struct Witness {
+pub struct RecordingClient {
     client: Client,
-    run: ClientRun,
+    client_id: ClientId,
     history: History,
     /// Held from the record of a send until the client has the message, so that the history has the client's order.
-    sending: Mutex<()>,
+    send_lock: Mutex<()>,
 }
 
 /// A message that was given to the client and has no answer yet.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingSend {
     /// Its answer. [`Witness::answer`] waits for it and records it.
     pub(crate) handle: SendHandle,
 }
 
-impl Witness {
+impl RecordingClient {
     /// Starts a client.
     ///
     /// # Errors
     /// When the options are invalid.
     pub fn connect(history: &History, options: Options) -> Result<Self> {
         let device = device(&options.credentials);
-        let cursor = options.attach.and_then(|attach| attach.cursor).map(place);
+        let cursor = options
+            .attach
+            .and_then(|attach| attach.cursor)
+            .map(to_message_ref);
         // The start is recorded before anything that the client does.
-        let run = history.start_client(&device, cursor);
+        let client_id = history.start_client(&device, cursor);
         Ok(Self {
             client: Client::connect(options)?,
-            run,
+            client_id,
             history: history.clone(),
-            sending: Mutex::new(()),
+            send_lock: Mutex::new(()),
         })
     }
 
@@ -81,8 +84,8 @@ impl Witness {
 
     /// Its number in the history.
     #[must_use]
-    pub fn run(&self) -> ClientRun {
-        self.run
+    pub fn client_id(&self) -> ClientId {
+        self.client_id
     }
 
     /// Gives a message to the client.
@@ -95,11 +98,11 @@ impl Witness {
         id: &str,
         body: impl Into<Bytes>,
         ttl: Option<Duration>,
-    ) -> Result<Pending> {
+    ) -> Result<PendingSend> {
         let body = body.into();
-        let _in_order = self.sending.lock().await;
+        let _guard = self.send_lock.lock().await;
         self.history.record(Event::Sent {
-            client: self.run,
+            client: self.client_id,
             to: to.to_owned(),
             id: id.to_owned(),
             body: Digest::of(&body),
@@ -110,18 +113,22 @@ impl Witness {
             ..SendOptions::default().id(id)
         };
         let handle = self.client.send(to, body, options).await?;
-        Ok(Pending { handle })
+        Ok(PendingSend { handle })
     }
 
     /// Waits for the answer to a message.
     ///
     /// # Errors
     /// When the client has ended, or the time runs out.
-    pub async fn answer(&self, pending: Pending, limit: Duration) -> Result<Answer> {
-        let Pending { handle } = pending;
+    pub async fn wait_response(
+        &self,
+        pending: PendingSend,
+        timeout: Duration,
+    ) -> Result<SendResult> {
+        let PendingSend { handle } = pending;
         let id = handle.id().to_owned();
-        let response = within(limit, &format!("the answer to {id}"), handle).await??;
-        self.record_answer(&response);
+        let response = with_timeout(timeout, &format!("the answer to {id}"), handle).await??;
+        self.record_response(&response);
         Ok(response)
     }
 
@@ -134,8 +141,8 @@ impl Witness {
         to: &str,
         prefix: &str,
         bodies: &[Vec<u8>],
-        limit: Duration,
-    ) -> Result<Vec<Answer>> {
+        timeout: Duration,
+    ) -> Result<Vec<SendResult>> {
         let mut pending = Vec::with_capacity(bodies.len());
         for (number, body) in (1..).zip(bodies) {
             let id = format!("{prefix}-{number}");
@@ -143,7 +150,7 @@ impl Witness {
         }
         let responses = pending
             .into_iter()
-            .map(|pending| self.answer(pending, limit));
+            .map(|pending| self.wait_response(pending, timeout));
         let responses = try_join_all(responses).await?;
         match responses.iter().find(|response| !response.is_accepted()) {
             Some(rejected) => bail!("{} was rejected: {:?}", rejected.id, rejected.error),
@@ -151,18 +158,18 @@ impl Witness {
         }
     }
 
-    pub(crate) fn record_answer(&self, response: &Answer) {
-        let (client, to, id) = (self.run, response.to.clone(), response.id.clone());
-        match (response.place, &response.error) {
-            (Some(at), _) => {
-                let place = place(at);
+    pub(crate) fn record_response(&self, response: &SendResult) {
+        let (client, to, id) = (self.client_id, response.to.clone(), response.id.clone());
+        match (response.message_ref, &response.error) {
+            (Some(cursor), _) => {
+                let message_ref = to_message_ref(cursor);
                 self.history.record(Event::Accepted {
                     client,
                     to,
                     id,
-                    place,
+                    place: message_ref,
                 });
-                self.record_tick(response);
+                self.record_receipt(response);
             }
             (None, error) => self.history.record(Event::Rejected {
                 client,
@@ -177,18 +184,18 @@ impl Witness {
         }
     }
 
-    pub(crate) fn record_tick(&self, response: &Answer) {
-        let tick = match response.status {
-            Status::Delivered => Tick::Delivered,
-            Status::Read => Tick::Read,
-            Status::Expired => Tick::Expired,
+    pub(crate) fn record_receipt(&self, response: &SendResult) {
+        let status = match response.status {
+            Status::Delivered => DeliveryStatus::Delivered,
+            Status::Read => DeliveryStatus::Read,
+            Status::Expired => DeliveryStatus::Expired,
             Status::Accepted | Status::Rejected | Status::Unspecified => return,
         };
         self.history.record(Event::Ticked {
-            client: self.run,
+            client: self.client_id,
             to: response.to.clone(),
             id: response.id.clone(),
-            tick,
+            tick: status,
         });
     }
 
@@ -198,31 +205,37 @@ impl Witness {
     /// When it does not in time, or the client has ended.
     pub async fn wait_status(
         &self,
-        response: &Answer,
+        response: &SendResult,
         status: Status,
-        limit: Duration,
-    ) -> Result<Answer> {
-        let what = format!("{status:?} of {}", response.id);
-        let response = within(limit, &what, self.client.wait_status(response, status))
-            .await?
-            .with_context(|| what.clone())?;
-        self.record_tick(&response);
+        timeout: Duration,
+    ) -> Result<SendResult> {
+        let description = format!("{status:?} of {}", response.id);
+        let response = with_timeout(
+            timeout,
+            &description,
+            self.client.wait_status(response, status),
+        )
+        .await?
+        .with_context(|| description.clone())?;
+        self.record_receipt(&response);
         Ok(response)
     }
 
     /// Records that this client has waited for all its ticks.
-    pub fn settled(&self) {
-        self.history.record(Event::Settled { client: self.run });
+    pub fn record_settled(&self) {
+        self.history.record(Event::Settled {
+            client: self.client_id,
+        });
     }
 
     /// The next item of the queue. `None` when the client has ended.
     pub async fn next(&self) -> Option<Incoming> {
         let incoming = self.client.entries().next().await?;
-        let client = self.run;
+        let client = self.client_id;
         match &incoming {
             Incoming::Delivery(delivery) => self.history.record(Event::Delivered {
                 client,
-                place: place(delivery.cursor()),
+                place: to_message_ref(delivery.cursor()),
                 from: Device {
                     user: delivery.envelope.from.clone(),
                     device: delivery.envelope.device,
@@ -234,7 +247,7 @@ impl Witness {
             Incoming::Copy(entry) | Incoming::Notice(entry) => {
                 self.history.record(Event::Skipped {
                     client,
-                    first: place(entry.cursor()),
+                    first: to_message_ref(entry.cursor()),
                     last: entry.seq,
                 });
             }
@@ -245,7 +258,7 @@ impl Witness {
                 ..
             } => self.history.record(Event::Skipped {
                 client,
-                first: Place {
+                first: MessageRef {
                     incarnation: *incarnation,
                     seq: *first,
                 },
@@ -265,7 +278,7 @@ impl Witness {
     pub async fn receive(
         &self,
         count: usize,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<roost_client::Delivery>> {
         let mut deliveries = Vec::new();
         let receive = async {
@@ -273,8 +286,8 @@ impl Witness {
                 match self.next().await {
                     Some(Incoming::Delivery(delivery)) => {
                         deliveries.push(delivery);
-                        if deliveries.len() % ACK_EVERY == 0 {
-                            self.ack_soon(deliveries[deliveries.len() - 1].cursor());
+                        if deliveries.len() % ACK_INTERVAL_ENTRIES == 0 {
+                            self.ack_no_wait(deliveries[deliveries.len() - 1].cursor());
                         }
                     }
                     Some(_) => {}
@@ -283,7 +296,7 @@ impl Witness {
             }
             Ok(())
         };
-        let received = within(limit, &format!("{count} entries"), receive).await;
+        let received = with_timeout(timeout, &format!("{count} entries"), receive).await;
         received.with_context(|| format!("{} arrived", deliveries.len()))??;
         Ok(deliveries)
     }
@@ -292,21 +305,21 @@ impl Witness {
     ///
     /// # Errors
     /// When the acknowledgement is rejected, or not committed in time.
-    pub async fn ack(&self, cursor: Cursor, limit: Duration) -> Result<()> {
-        self.ack_soon(cursor);
-        within(limit, "the commit of an ack", self.client.acked(cursor)).await??;
+    pub async fn ack(&self, cursor: Cursor, timeout: Duration) -> Result<()> {
+        self.ack_no_wait(cursor);
+        with_timeout(timeout, "the commit of an ack", self.client.acked(cursor)).await??;
         self.history.record(Event::AckCommitted {
-            client: self.run,
-            cursor: place(cursor),
+            client: self.client_id,
+            cursor: to_message_ref(cursor),
         });
         Ok(())
     }
 
     /// Acknowledges everything up to `cursor` without waiting.
-    pub fn ack_soon(&self, cursor: Cursor) {
+    pub fn ack_no_wait(&self, cursor: Cursor) {
         self.history.record(Event::AckCalled {
-            client: self.run,
-            cursor: place(cursor),
+            client: self.client_id,
+            cursor: to_message_ref(cursor),
         });
         self.client.ack(cursor);
     }
@@ -315,19 +328,19 @@ impl Witness {
     ///
     /// # Errors
     /// When the read mark is rejected, or not committed in time.
-    pub async fn mark_read(&self, from: &str, cursor: Cursor, limit: Duration) -> Result<()> {
-        let at = place(cursor);
+    pub async fn mark_read(&self, from: &str, cursor: Cursor, timeout: Duration) -> Result<()> {
+        let message_ref = to_message_ref(cursor);
         self.history.record(Event::ReadCalled {
-            client: self.run,
+            client: self.client_id,
             from: from.to_owned(),
-            cursor: at,
+            cursor: message_ref,
         });
         let marked = self.client.mark_read(from, cursor);
-        within(limit, "the commit of a read mark", marked).await??;
+        with_timeout(timeout, "the commit of a read mark", marked).await??;
         self.history.record(Event::ReadCommitted {
-            client: self.run,
+            client: self.client_id,
             from: from.to_owned(),
-            cursor: at,
+            cursor: message_ref,
         });
         Ok(())
     }
@@ -338,15 +351,15 @@ impl Witness {
     }
 }
 
-fn place(cursor: Cursor) -> Place {
-    Place {
+fn to_message_ref(cursor: Cursor) -> MessageRef {
+    MessageRef {
         incarnation: cursor.incarnation,
         seq: cursor.seq,
     }
 }
 
 /// Records that a device has received everything that could still arrive.
-pub fn drained(history: &History, credentials: &Credentials) {
+pub fn record_drained(history: &History, credentials: &Credentials) {
     history.record(Event::Drained {
         device: device(credentials),
     });

@@ -5,25 +5,25 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use roost_local::{Config, Text, Texts};
+use roost_local::{Config, SmsMessage, SmsSink};
 use tempfile::TempDir;
 use tokio::sync::{Mutex, watch};
 
-use crate::test_cluster::within;
+use crate::test_cluster::with_timeout;
 
 /// Limit for a text message, including the recovery from a fault.
-const TEXT_LIMIT: Duration = Duration::from_secs(180);
+const SMS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// All phones. They receive while [`Phones::receive`] runs.
 #[derive(Debug)]
-pub struct Phones {
-    texts: Mutex<Texts>,
+pub struct SmsInbox {
+    sink: Mutex<SmsSink>,
     /// The different text messages to each number. One that was sent again has the same id.
-    received: watch::Sender<BTreeMap<String, Vec<Text>>>,
+    received: watch::Sender<BTreeMap<String, Vec<SmsMessage>>>,
     _secret: TempDir,
 }
 
-impl Phones {
+impl SmsInbox {
     /// Opens the port for text messages.
     ///
     /// # Errors
@@ -31,7 +31,7 @@ impl Phones {
     pub async fn start() -> Result<Self> {
         let secret = tempfile::tempdir()?;
         Ok(Self {
-            texts: Mutex::new(Texts::start(secret.path()).await?),
+            sink: Mutex::new(SmsSink::start(secret.path()).await?),
             received: watch::Sender::default(),
             _secret: secret,
         })
@@ -39,29 +39,29 @@ impl Phones {
 
     /// Lets the nodes send their text messages here.
     #[must_use]
-    pub fn adapt(&mut self, config: Config) -> Config {
-        config.texts(self.texts.get_mut())
+    pub fn configure(&mut self, config: Config) -> Config {
+        config.sms_sink(self.sink.get_mut())
     }
 
     /// The port for text messages.
     ///
     /// # Errors
     /// Never: its URL has this form.
-    pub fn port(&mut self) -> Result<SocketAddr> {
-        let url = self.texts.get_mut().url();
-        let port = url.trim_start_matches("http://").trim_end_matches('/');
-        port.parse().with_context(|| url.to_owned())
+    pub fn address(&mut self) -> Result<SocketAddr> {
+        let url = self.sink.get_mut().url();
+        let address = url.trim_start_matches("http://").trim_end_matches('/');
+        address.parse().with_context(|| url.to_owned())
     }
 
     /// Receives text messages. Never returns.
     pub async fn receive(&self) {
-        let mut texts = self.texts.lock().await;
+        let mut sink = self.sink.lock().await;
         loop {
-            let text = texts.next().await;
+            let sms = sink.next().await;
             self.received.send_modify(|received| {
-                let of_phone = received.entry(text.to.clone()).or_default();
-                if of_phone.iter().all(|known| known.id != text.id) {
-                    of_phone.push(text);
+                let inbox = received.entry(sms.to.clone()).or_default();
+                if inbox.iter().all(|existing| existing.id != sms.id) {
+                    inbox.push(sms);
                 }
             });
         }
@@ -71,19 +71,19 @@ impl Phones {
     ///
     /// # Errors
     /// When it does not come in time.
-    pub async fn pin(&self, phone: &str, earlier: usize) -> Result<String> {
+    pub async fn wait_for_pin(&self, phone: &str, index: usize) -> Result<String> {
         let mut received = self.received.subscribe();
-        let text = received.wait_for(|received| {
-            let of_phone = received.get(phone);
-            of_phone.is_some_and(|texts| texts.len() > earlier)
+        let sms = received.wait_for(|received| {
+            let inbox = received.get(phone);
+            inbox.is_some_and(|messages| messages.len() > index)
         });
-        let received = within(TEXT_LIMIT, "a text message with a PIN", text).await??;
-        Ok(received[phone][earlier].pin().to_owned())
+        let received = with_timeout(SMS_TIMEOUT, "a text message with a PIN", sms).await??;
+        Ok(received[phone][index].pin().to_owned())
     }
 
     /// The highest number of different text messages that one phone has received.
     #[must_use]
-    pub fn texts_max(&self) -> usize {
+    pub fn max_sms_per_phone(&self) -> usize {
         let received = self.received.borrow();
         received.values().map(Vec::len).max().unwrap_or(0)
     }

@@ -16,14 +16,14 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::test_cluster::within;
+use crate::test_cluster::with_timeout;
 
 /// What begins a stream.
 pub const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' version='1.0' xmlns='jabber:client' \
                           xmlns:stream='http://etherx.jabber.org/streams'>";
 
 /// Limit for the next bytes of the node.
-const LIMIT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A device that logs in with a password.
 #[derive(Clone)]
@@ -57,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 /// A connection, and what has come over it but was not looked at.
 pub struct XmppClient {
     stream: Box<dyn Duplex>,
-    came: String,
+    buffer: String,
 }
 
 impl XmppClient {
@@ -66,7 +66,7 @@ impl XmppClient {
     /// # Errors
     /// When the connection breaks, or the node rejects the password.
     pub async fn log_in(node: SocketAddr, account: &Account) -> Result<Self> {
-        Self::begin(Box::new(TcpStream::connect(node).await?), account).await
+        Self::authenticate(Box::new(TcpStream::connect(node).await?), account).await
     }
 
     /// Logs in at a port that begins with TLS. `certificate` is the node's own, for `localhost`.
@@ -82,35 +82,35 @@ impl XmppClient {
         for certificate in CertificateDer::pem_file_iter(certificate)? {
             roots.add(certificate?)?;
         }
-        let config = ClientConfig::builder_with_provider(roost_client::wire::provider())
+        let config = ClientConfig::builder_with_provider(roost_client::wire::crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
         let stream = TcpStream::connect(node).await?;
         let name = ServerName::try_from("localhost")?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream);
-        Self::begin(Box::new(stream.await?), account).await
+        Self::authenticate(Box::new(stream.await?), account).await
     }
 
-    async fn begin(stream: Box<dyn Duplex>, account: &Account) -> Result<Self> {
+    async fn authenticate(stream: Box<dyn Duplex>, account: &Account) -> Result<Self> {
         const SASL: &str = "urn:ietf:params:xml:ns:xmpp-sasl";
         let mut client = Self {
             stream,
-            came: String::new(),
+            buffer: String::new(),
         };
         client.open_stream().await?;
         let login = STANDARD.encode(format!("\0{}\0{}", account.user, account.password));
         let login = format!("<auth xmlns='{SASL}' mechanism='PLAIN'>{login}</auth>");
-        client.say(&login).await?;
-        let response = client.element().await?;
+        client.send_raw(&login).await?;
+        let response = client.read_element().await?;
         ensure!(response.starts_with("<success"), "{response}");
         client.open_stream().await?;
         Ok(client)
     }
 
     async fn open_stream(&mut self) -> Result<()> {
-        self.say(HEADER).await?;
-        self.until("</stream:features>").await.map(drop)
+        self.send_raw(HEADER).await?;
+        self.read_until("</stream:features>").await.map(drop)
     }
 
     /// Gets an address.
@@ -119,15 +119,15 @@ impl XmppClient {
     /// When the connection breaks.
     pub async fn bind(&mut self) -> Result<()> {
         let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>";
-        self.say(bind).await?;
-        self.until("</iq>").await.map(drop)
+        self.send_raw(bind).await?;
+        self.read_until("</iq>").await.map(drop)
     }
 
     /// Sends a text as it is.
     ///
     /// # Errors
     /// When the connection breaks.
-    pub async fn say(&mut self, text: &str) -> Result<()> {
+    pub async fn send_raw(&mut self, text: &str) -> Result<()> {
         self.stream.write_all(text.as_bytes()).await?;
         Ok(self.stream.flush().await?)
     }
@@ -136,8 +136,8 @@ impl XmppClient {
     ///
     /// # Errors
     /// When the connection breaks, or nothing comes for a long time.
-    pub async fn until(&mut self, text: &str) -> Result<String> {
-        self.take(|came| came.find(text).map(|at| at + text.len()))
+    pub async fn read_until(&mut self, text: &str) -> Result<String> {
+        self.read_frame(|buffer| buffer.find(text).map(|at| at + text.len()))
             .await
             .with_context(|| format!("waiting for {text}"))
     }
@@ -146,26 +146,26 @@ impl XmppClient {
     ///
     /// # Errors
     /// As [`XmppClient::until`].
-    pub async fn element(&mut self) -> Result<String> {
-        let element = self.take(end_of_element).await?;
+    pub async fn read_element(&mut self) -> Result<String> {
+        let element = self.read_frame(end_of_element).await?;
         // Skips whitespace keepalives.
         Ok(element.trim_start().to_owned())
     }
 
-    async fn take(&mut self, end: impl Fn(&str) -> Option<usize>) -> Result<String> {
+    async fn read_frame(&mut self, find_end: impl Fn(&str) -> Option<usize>) -> Result<String> {
         let mut bytes = [0; 16 * 1024];
         loop {
-            if let Some(end) = end(&self.came) {
-                let rest = self.came.split_off(end);
-                return Ok(std::mem::replace(&mut self.came, rest));
+            if let Some(find_end) = find_end(&self.buffer) {
+                let rest = self.buffer.split_off(find_end);
+                return Ok(std::mem::replace(&mut self.buffer, rest));
             }
             let read = self.stream.read(&mut bytes);
-            let count = within(LIMIT, "the node's next bytes", read).await??;
+            let count = with_timeout(READ_TIMEOUT, "the node's next bytes", read).await??;
             if count == 0 {
-                bail!("the node ended the connection: {}", self.came);
+                bail!("the node ended the connection: {}", self.buffer);
             }
             // The tests send ASCII only, so no character is cut.
-            self.came.push_str(std::str::from_utf8(&bytes[..count])?);
+            self.buffer.push_str(std::str::from_utf8(&bytes[..count])?);
         }
     }
 }
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elements_are_split() {
+    fn splits_stream_into_elements() {
         let text = "<message id='7' to='a'><body>x &lt; y</body><a/></message><r xmlns='s'/><iq";
         let end = end_of_element(text).expect("an element");
         assert_eq!(attribute(&text[..end], "id"), Some("7"));

@@ -26,7 +26,7 @@ use uuid::Uuid;
 
 use crate::credentials::{Credentials, NewDevice};
 use crate::error::Error;
-use crate::rpc::Calls;
+use crate::rpc::RpcClient;
 use crate::tls::Trust;
 
 type Stub = AccountsClient<Channel>;
@@ -34,7 +34,7 @@ type Stub = AccountsClient<Channel>;
 /// Adds people and devices. No credentials are needed. Each call tries the servers in turn.
 #[derive(Clone, Debug)]
 pub struct Accounts {
-    calls: Calls,
+    calls: RpcClient,
 }
 
 /// A PIN that was sent to a phone number. Only this requester can use it.
@@ -59,7 +59,7 @@ impl Accounts {
     /// # Errors
     /// When there is no server, or a server's address is invalid.
     pub fn new(servers: Vec<String>) -> Result<Self, Error> {
-        let calls = Calls::new(&servers)?;
+        let calls = RpcClient::new(&servers)?;
         Ok(Self { calls })
     }
 
@@ -76,7 +76,7 @@ impl Accounts {
     /// # Errors
     /// When the number is invalid or gets no text messages, there were too many requests, or the call fails.
     pub async fn request_pin(&self, phone: &str) -> Result<SentPin, Error> {
-        let secret = Credentials::draw_key();
+        let secret = Credentials::generate_key();
         let request = RequestPinRequest {
             phone: phone.to_owned(),
             secret: secret.clone(),
@@ -138,7 +138,10 @@ impl Accounts {
     /// # Errors
     /// When the credentials cannot be sent in a header.
     pub fn login(&self, credentials: &Credentials) -> Result<AccountClient, Error> {
-        let calls = self.calls.clone().authorization(&basic(credentials));
+        let calls = self
+            .calls
+            .clone()
+            .authorization(&basic_auth_header(credentials));
         let calls =
             calls.ok_or_else(|| Error::Invalid("the credentials are invalid".to_owned()))?;
         Ok(AccountClient {
@@ -149,7 +152,7 @@ impl Accounts {
 }
 
 /// The `authorization` header of a device: the user is `USER/DEVICE`, the password is the key in base64.
-fn basic(credentials: &Credentials) -> String {
+fn basic_auth_header(credentials: &Credentials) -> String {
     let Credentials {
         user, device, key, ..
     } = credentials;
@@ -161,7 +164,7 @@ fn basic(credentials: &Credentials) -> String {
 /// calls about other people. Each call tries the servers in turn.
 #[derive(Clone, Debug)]
 pub struct AccountClient {
-    pub(crate) calls: Calls,
+    pub(crate) calls: RpcClient,
     user: String,
 }
 
@@ -312,10 +315,10 @@ impl AccountClient {
     ///
     /// # Errors
     /// When the user id is invalid, the contact list is full, or the call fails.
-    pub async fn subscribe(&self, user: &str, step: Subscription) -> Result<(), Error> {
+    pub async fn subscribe(&self, user: &str, action: Subscription) -> Result<(), Error> {
         let request = SubscribeRequest {
             user: user.to_owned(),
-            action: step.into(),
+            action: action.into(),
         };
         let call = async |mut client: Stub, request| client.subscribe(request).await;
         self.calls.call(Stub::new, request, call).await?;
@@ -410,7 +413,7 @@ impl AccountClient {
     ///
     /// # Errors
     /// When there is no such message, or the call fails.
-    pub async fn group_ticks(&self, group: &str, seq: u64) -> Result<GroupReceipts, Error> {
+    pub async fn group_receipts(&self, group: &str, seq: u64) -> Result<GroupReceipts, Error> {
         let request = GetGroupReceiptsRequest {
             group: group.to_owned(),
             seq,
@@ -474,14 +477,14 @@ mod tests {
 
     /// The header that docs/PROTOCOL.md describes, for clients in other languages.
     #[test]
-    fn a_device_authorizes_its_calls_with_its_key() {
+    fn basic_auth_header_contains_device_key() {
         let credentials = Credentials {
             user: "+4915112345678".to_owned(),
             device: 3,
             device_name: "phone".to_owned(),
             key: Bytes::from_static(&[7; 32]),
         };
-        let header = basic(&credentials);
+        let header = basic_auth_header(&credentials);
         let pair = STANDARD.decode(header.strip_prefix("Basic ").expect("the scheme"));
         let key = "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc=";
         let expected = format!("+4915112345678/3:{key}");

@@ -11,7 +11,7 @@ use crate::message::Cursor;
 
 /// What the caller wants acknowledged.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct AckTarget {
     pub(crate) cursor: Option<Cursor>,
     pub(crate) receipts: Option<u64>,
     /// The last rewind. The caller may still acknowledge entries from before it.
@@ -22,15 +22,15 @@ pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
 
 #[derive(Debug)]
 pub(crate) struct Acks {
-    wanted: watch::Receiver<Wanted>,
+    requested: watch::Receiver<AckTarget>,
     committed: Option<Cursor>,
     /// How far this session has delivered entries. The server rejects an acknowledgement beyond that.
-    handed: Option<Cursor>,
+    delivered: Option<Cursor>,
     /// How far any session has delivered entries.
     received: Option<Cursor>,
     /// How far this session has acknowledged. The server frees window room only for acknowledgements of this session,
     /// so it also gets those that were committed through another session.
-    said: Option<Cursor>,
+    acked: Option<Cursor>,
     in_flight: Option<Cursor>,
     /// Rejected permanently; never sent again.
     rejected: Option<(Cursor, ServerError)>,
@@ -38,31 +38,31 @@ pub(crate) struct Acks {
     not_before: Option<Instant>,
     backoff: Backoff,
     /// Bounded by the permits.
-    waiting: Vec<(Cursor, Reply, OwnedSemaphorePermit)>,
+    waiters: Vec<(Cursor, Reply, OwnedSemaphorePermit)>,
 }
 
 impl Acks {
-    pub(crate) fn new(wanted: watch::Receiver<Wanted>, backoff: Backoff) -> Self {
+    pub(crate) fn new(requested: watch::Receiver<AckTarget>, backoff: Backoff) -> Self {
         Self {
-            wanted,
+            requested,
             committed: None,
-            handed: None,
+            delivered: None,
             received: None,
-            said: None,
+            acked: None,
             in_flight: None,
             rejected: None,
             receipts_sent: None,
             not_before: None,
             backoff,
-            waiting: Vec::new(),
+            waiters: Vec::new(),
         }
     }
 
     /// `committed` is the device's cursor, from the server's welcome.
-    pub(crate) fn connected(&mut self, committed: Option<Cursor>) {
+    pub(crate) fn on_connected(&mut self, committed: Option<Cursor>) {
         if let Some(committed) = committed {
-            self.handed(committed);
-            self.said = Some(committed);
+            self.delivered(committed);
+            self.acked = Some(committed);
             self.commit(committed);
         }
     }
@@ -71,28 +71,28 @@ impl Acks {
     pub(crate) fn rewind(&mut self, rewind: &Rewind) {
         (self.committed, self.rejected) = (None, None);
         self.received = Some(rewind.to);
-        for (cursor, ..) in &mut self.waiting {
+        for (cursor, ..) in &mut self.waiters {
             *cursor = rewind.map(*cursor);
         }
     }
 
     /// This session has delivered everything up to `up_to`.
-    pub(crate) fn handed(&mut self, up_to: Cursor) {
-        self.handed = self.handed.max(Some(up_to));
-        self.received = self.received.max(self.handed);
+    pub(crate) fn delivered(&mut self, up_to: Cursor) {
+        self.delivered = self.delivered.max(Some(up_to));
+        self.received = self.received.max(self.delivered);
     }
 
-    pub(crate) fn disconnected(&mut self) {
-        self.handed = None;
-        self.said = None;
+    pub(crate) fn on_disconnected(&mut self) {
+        self.delivered = None;
+        self.acked = None;
         self.in_flight = None;
         self.receipts_sent = None;
         self.not_before = None;
     }
 
     /// The caller has stored everything up to this cursor.
-    pub(crate) fn wanted(&self) -> Option<Cursor> {
-        self.wanted.borrow().cursor
+    pub(crate) fn requested(&self) -> Option<Cursor> {
+        self.requested.borrow().cursor
     }
 
     pub(crate) fn committed(&self) -> Option<Cursor> {
@@ -100,21 +100,26 @@ impl Acks {
     }
 
     /// Whether every requested acknowledgement is committed or rejected.
-    pub(crate) fn is_done(&self) -> bool {
-        self.open().is_none()
+    pub(crate) fn is_settled(&self) -> bool {
+        self.outstanding().is_none()
     }
 
     /// Answers once everything up to `cursor` is committed.
-    pub(crate) fn wait(&mut self, cursor: Cursor, reply: Reply, permit: OwnedSemaphorePermit) {
-        self.waiting.push((cursor, reply, permit));
-        self.settle();
+    pub(crate) fn add_waiter(
+        &mut self,
+        cursor: Cursor,
+        reply: Reply,
+        permit: OwnedSemaphorePermit,
+    ) {
+        self.waiters.push((cursor, reply, permit));
+        self.notify_waiters();
     }
 
     pub(crate) fn next(&mut self, now: Instant) -> Option<v1::Ack> {
         if !self.has_next(now) {
             return None;
         }
-        let cursor = self.due()?;
+        let cursor = self.next_cursor()?;
         self.in_flight = Some(cursor);
         Some(v1::Ack {
             cursor: Some(cursor.into()),
@@ -123,20 +128,20 @@ impl Acks {
 
     pub(crate) fn has_next(&self, now: Instant) -> bool {
         self.in_flight.is_none()
-            && self.due().is_some()
+            && self.next_cursor().is_some()
             && self.not_before.is_none_or(|until| until <= now)
     }
 
-    pub(crate) fn wakes_at(&self) -> Option<Instant> {
-        self.not_before.filter(|_| self.due().is_some())
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.not_before.filter(|_| self.next_cursor().is_some())
     }
 
     pub(crate) fn has_receipts(&self) -> bool {
-        self.wanted.borrow().receipts > self.receipts_sent
+        self.requested.borrow().receipts > self.receipts_sent
     }
 
     pub(crate) fn next_receipts(&mut self) -> Option<v1::ReceiptAck> {
-        let revision = self.wanted.borrow().receipts;
+        let revision = self.requested.borrow().receipts;
         if revision <= self.receipts_sent {
             return None;
         }
@@ -145,76 +150,78 @@ impl Acks {
     }
 
     /// Returns the rejection if the acknowledgement was rejected permanently.
-    pub(crate) fn answer(
+    pub(crate) fn handle_response(
         &mut self,
         response: v1::AckResponse,
         now: Instant,
     ) -> Option<ServerError> {
-        let asked = self.in_flight.take();
+        let sent = self.in_flight.take();
         let before = self.committed;
         let Some(rejection) = response.error.map(ServerError::from) else {
             if let Some(committed) = response.cursor {
                 self.commit(committed.into());
             }
-            if self.committed >= asked {
-                self.said = self.said.max(asked);
+            if self.committed >= sent {
+                self.acked = self.acked.max(sent);
             }
             if self.committed > before {
                 self.backoff.reset();
                 self.not_before = None;
-            } else if self.committed < asked {
-                self.not_before = Some(now + self.backoff.pause());
+            } else if self.committed < sent {
+                self.not_before = Some(now + self.backoff.next_delay());
             }
             return None;
         };
         if rejection.retryable {
-            let pause = self.backoff.pause();
-            self.not_before = Some(now + pause.max(rejection.retry_after.unwrap_or_default()));
+            let delay = self.backoff.next_delay();
+            self.not_before = Some(now + delay.max(rejection.retry_after.unwrap_or_default()));
             return None;
         }
         // A later cursor would be rejected for the same reason, so it counts as rejected, too.
-        let asked = asked.max(self.wanted())?;
-        self.rejected = Some((asked, rejection.clone()));
-        self.settle();
+        let sent = sent.max(self.requested())?;
+        self.rejected = Some((sent, rejection.clone()));
+        self.notify_waiters();
         Some(rejection)
     }
 
     pub(crate) fn fail(&mut self, error: &Error) {
-        for (_, reply, _) in self.waiting.drain(..) {
+        for (_, reply, _) in self.waiters.drain(..) {
             let _ = reply.send(Err(error.clone()));
         }
     }
 
     /// The requested cursor, if it is neither committed nor rejected.
-    fn open(&self) -> Option<Cursor> {
-        self.unrefused()
-            .filter(|wanted| Some(*wanted) > self.committed)
+    fn outstanding(&self) -> Option<Cursor> {
+        self.unrejected()
+            .filter(|requested| Some(*requested) > self.committed)
     }
 
-    fn unrefused(&self) -> Option<Cursor> {
+    fn unrejected(&self) -> Option<Cursor> {
         let rejected = self.rejected.as_ref().map(|(cursor, _)| *cursor);
-        self.wanted().filter(|wanted| Some(*wanted) > rejected)
+        self.requested()
+            .filter(|requested| Some(*requested) > rejected)
     }
 
     /// The cursor to send in this session. Entries that only an earlier session delivered are delivered again first.
-    fn due(&self) -> Option<Cursor> {
-        let wanted = self.unrefused()?;
+    fn next_cursor(&self) -> Option<Cursor> {
+        let requested = self.unrejected()?;
         // No session has delivered entries up to this cursor. It is sent anyway, so that the server rejects it.
-        let due = if Some(wanted) <= self.received {
-            self.handed.map_or(wanted, |handed| wanted.min(handed))
+        let due = if Some(requested) <= self.received {
+            self.delivered
+                .map_or(requested, |delivered| requested.min(delivered))
         } else {
-            wanted
+            requested
         };
-        (Some(due) > self.said).then_some(due)
+        (Some(due) > self.acked).then_some(due)
     }
 
     fn commit(&mut self, committed: Cursor) {
         self.committed = self.committed.max(Some(committed));
-        self.settle();
+        self.notify_waiters();
     }
 
-    fn settle(&mut self) {
-        for (cursor, reply, permit) in std::mem::take(&mut self.waiting) {
+    fn notify_waiters(&mut self) {
+        for (cursor, reply, permit) in std::mem::take(&mut self.waiters) {
             match (&self.committed, &self.rejected) {
                 (Some(committed), _) if *committed >= cursor => {
                     let _ = reply.send(Ok(*committed));
@@ -222,7 +229,7 @@ impl Acks {
                 (_, Some((rejected, rejection))) if *rejected >= cursor => {
                     let _ = reply.send(Err(Error::Rejected(rejection.clone())));
                 }
-                _ => self.waiting.push((cursor, reply, permit)),
+                _ => self.waiters.push((cursor, reply, permit)),
             }
         }
     }

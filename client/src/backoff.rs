@@ -26,18 +26,18 @@ impl Backoff {
     }
 
     /// Whether there was exactly one failure since the last success.
-    pub(crate) fn is_first(&self) -> bool {
+    pub(crate) fn is_first_failure(&self) -> bool {
         self.failures == 1
     }
 
     /// The pause after one more failure, between half and all of the exponential step.
-    pub(crate) fn pause(&mut self) -> Duration {
-        let step = self
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        let ceiling = self
             .min
             .saturating_mul(1u32 << self.failures.min(20))
             .min(self.max);
         self.failures = self.failures.saturating_add(1);
-        step.mul_f64(rand::rng().random_range(0.5..=1.0))
+        ceiling.mul_f64(rand::rng().random_range(0.5..=1.0))
     }
 }
 
@@ -46,16 +46,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_and_stay_bounded() {
+    fn delay_grows_up_to_max_and_resets() {
         let (min, max) = (Duration::from_millis(50), Duration::from_secs(1));
         let mut backoff = Backoff::new(min, max);
-        let first = backoff.pause();
+        let first = backoff.next_delay();
         assert!(first >= min / 2 && first <= min, "{first:?}");
         for _ in 0..100 {
-            assert!(backoff.pause() <= max);
+            assert!(backoff.next_delay() <= max);
         }
-        assert!(backoff.pause() >= max / 2);
+        assert!(backoff.next_delay() >= max / 2);
         backoff.reset();
-        assert!(backoff.pause() <= min);
+        assert!(backoff.next_delay() <= min);
     }
 }

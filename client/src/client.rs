@@ -12,35 +12,35 @@ use tokio::sync::{AcquireError, Semaphore, broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use uuid::Uuid;
 
-use crate::acks::Wanted;
+use crate::acks::AckTarget;
 use crate::clock::Moment;
 use crate::connection::Connection;
-use crate::driver::{Caller, Command, Driver, Standing, Way};
+use crate::driver::{CallerChannels, Command, ConnectMode, Driver, SessionState};
 use crate::error::{ConnectionState, Error};
-use crate::limits::Bound;
-use crate::message::{Answer, Cursor, Event, Incoming, Outgoing, Receipt, Source};
+use crate::limits::PendingLimiter;
+use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
 use crate::options::{Options, SendOptions};
-use crate::servers::Servers;
-use crate::streams::{Entries, Events, Receipts, Signals};
+use crate::servers::ServerList;
+use crate::streams::{Entries, EphemeralEvents, Events, Receipts};
 
 /// Commands queued for the background task.
 const COMMANDS_MAX: usize = 256;
 /// Entries queued for the caller. The window limits what waits behind them.
 const ENTRIES_MAX: usize = 64;
 /// Signals queued for the caller. Further ones are lost.
-const SIGNALS_MAX: usize = 1024;
+const EPHEMERAL_EVENTS_MAX: usize = 1024;
 /// How far slow streams may fall behind before they are told that they lag.
-struct Lags {
+struct LagLimits {
     receipts_max: usize,
     events_max: usize,
 }
 
-const OF_NETWORK: Lags = Lags {
+const NETWORK_LAG_LIMITS: LagLimits = LagLimits {
     receipts_max: 4096,
     events_max: 256,
 };
 /// A server has a client for each of its sessions, and a stream takes its memory at once.
-const OF_SERVER: Lags = Lags {
+const EMBEDDED_LAG_LIMITS: LagLimits = LagLimits {
     receipts_max: 16,
     events_max: 4,
 };
@@ -49,24 +49,24 @@ const READS_MAX: usize = 1024;
 /// The same for one conversation.
 const CONVERSATION_READS_MAX: usize = 256;
 /// Callers that wait for an acknowledgement. Beyond this number [`Client::acked`] first waits for room.
-const ACKED_MAX: usize = 1024;
+const ACK_WAITERS_MAX: usize = 1024;
 
 /// A device's session with the cluster. Dropping it ends the session at once; [`close`](Self::close) flushes first.
 #[derive(Debug)]
 pub struct Client {
     commands: mpsc::Sender<Box<Command>>,
-    wanted: watch::Sender<Wanted>,
+    ack_target: watch::Sender<AckTarget>,
     entries: Arc<Mutex<mpsc::Receiver<Box<Incoming>>>>,
-    signals: Arc<Mutex<mpsc::Receiver<Box<EphemeralEvent>>>>,
+    ephemeral_events: Arc<Mutex<mpsc::Receiver<Box<EphemeralEvent>>>>,
     receipts: broadcast::WeakSender<Receipt>,
     events: broadcast::WeakSender<Event>,
-    standing: watch::Receiver<Standing>,
-    trouble: watch::Receiver<Option<ConnectionState>>,
-    pending: Bound,
-    open: Bound,
-    reads: Bound,
+    phase: watch::Receiver<SessionState>,
+    connection_state: watch::Receiver<Option<ConnectionState>>,
+    pending_limit: PendingLimiter,
+    status_wait_limit: PendingLimiter,
+    read_mark_limit: PendingLimiter,
     acked: Arc<Semaphore>,
-    watches: bool,
+    watches_receipts: bool,
     _task: DropGuard,
 }
 
@@ -76,11 +76,11 @@ impl Client {
     /// # Errors
     /// When the options are invalid. An unreachable server is not an error.
     pub fn connect(options: Options) -> Result<Self, Error> {
-        options.check()?;
-        let servers = Servers::new(&options.servers)?;
-        let authorities = servers.authorities(&options.trust)?;
-        let way = Way::Network(servers, authorities);
-        Ok(Self::start(options, way, &OF_NETWORK))
+        options.validate()?;
+        let servers = ServerList::new(&options.servers)?;
+        let authorities = servers.load_verifier(&options.trust)?;
+        let transport = ConnectMode::Network(servers, authorities);
+        Ok(Self::start(options, transport, &NETWORK_LAG_LIMITS))
     }
 
     /// Starts a client for a server that speaks another protocol with its own clients. The client has one session over these
@@ -93,55 +93,59 @@ impl Client {
         outbound: mpsc::Sender<Box<ClientFrame>>,
         inbound: impl Stream<Item = ServerFrame> + Send + 'static,
     ) -> Result<Self, Error> {
-        options.check()?;
+        options.validate()?;
         let inbound = inbound.map(Ok).boxed();
-        let way = Way::Once(Connection { outbound, inbound });
-        Ok(Self::start(options, way, &OF_SERVER))
+        let transport = ConnectMode::SingleSession(Connection { outbound, inbound });
+        Ok(Self::start(options, transport, &EMBEDDED_LAG_LIMITS))
     }
 
-    fn start(options: Options, way: Way, lags: &Lags) -> Self {
+    fn start(options: Options, transport: ConnectMode, lag_limits: &LagLimits) -> Self {
         let (commands, command_receiver) = mpsc::channel(COMMANDS_MAX);
-        let (wanted, wanted_receiver) = watch::channel(Wanted::default());
+        let (ack_target, ack_target_receiver) = watch::channel(AckTarget::default());
         let (entry_sender, entries) = mpsc::channel(ENTRIES_MAX);
-        let (signal_sender, signals) = mpsc::channel(SIGNALS_MAX);
-        let (receipts, _) = broadcast::channel(lags.receipts_max);
-        let (events, _) = broadcast::channel(lags.events_max);
-        let (standing_sender, standing) = watch::channel(Standing::default());
-        let (trouble_sender, trouble) = watch::channel(None);
+        let (ephemeral_sender, ephemeral_events) = mpsc::channel(EPHEMERAL_EVENTS_MAX);
+        let (receipts, _) = broadcast::channel(lag_limits.receipts_max);
+        let (events, _) = broadcast::channel(lag_limits.events_max);
+        let (phase_sender, phase) = watch::channel(SessionState::default());
+        let (connection_state_sender, connection_state) = watch::channel(None);
         let dropped = CancellationToken::new();
         let client = Self {
             commands,
-            wanted: wanted.clone(),
+            ack_target: ack_target.clone(),
             entries: Arc::new(Mutex::new(entries)),
-            signals: Arc::new(Mutex::new(signals)),
+            ephemeral_events: Arc::new(Mutex::new(ephemeral_events)),
             receipts: receipts.downgrade(),
             events: events.downgrade(),
-            standing,
-            trouble,
-            pending: Bound::new(
+            phase,
+            connection_state,
+            pending_limit: PendingLimiter::new(
                 options.pending_max,
                 options.conversation_pending_max,
-                options.standing_max,
+                options.stalled_max,
             ),
-            open: Bound::new(options.open_max, options.conversation_open_max, 0),
-            reads: Bound::new(READS_MAX, CONVERSATION_READS_MAX, 0),
-            acked: Arc::new(Semaphore::new(ACKED_MAX)),
-            watches: options.watch,
+            status_wait_limit: PendingLimiter::new(
+                options.status_waits_max,
+                options.conversation_status_waits_max,
+                0,
+            ),
+            read_mark_limit: PendingLimiter::new(READS_MAX, CONVERSATION_READS_MAX, 0),
+            acked: Arc::new(Semaphore::new(ACK_WAITERS_MAX)),
+            watches_receipts: options.watch,
             _task: dropped.clone().drop_guard(),
         };
-        let caller = Caller {
+        let caller = CallerChannels {
             commands: command_receiver,
-            wanted: wanted_receiver,
-            wanted_sender: wanted,
+            requested_acks: ack_target_receiver,
+            requested_acks_sender: ack_target,
             entries: entry_sender,
-            signals: signal_sender,
+            ephemeral_events: ephemeral_sender,
             receipts,
             events,
-            standing: standing_sender,
-            trouble: trouble_sender,
+            session_state: phase_sender,
+            connection_state: connection_state_sender,
             dropped,
         };
-        tokio::spawn(Box::new(Driver::new(options, caller)).run(way));
+        tokio::spawn(Box::new(Driver::new(options, caller)).run(transport));
         client
     }
 
@@ -150,40 +154,42 @@ impl Client {
     /// # Errors
     /// When the client has ended.
     pub async fn ready(&self) -> Result<String, Error> {
-        let mut standing = self.standing.clone();
-        let standing = standing
-            .wait_for(|standing| !matches!(standing, Standing::Connecting))
+        let mut phase = self.phase.clone();
+        let phase = phase
+            .wait_for(|phase| !matches!(phase, SessionState::Connecting))
             .await;
-        match standing.as_deref() {
-            Ok(Standing::Up { node }) => Ok(node.clone()),
-            Ok(Standing::Ended(error)) => Err(error.clone()),
-            Ok(Standing::Connecting) | Err(_) => Err(Error::Closed),
+        match phase.as_deref() {
+            Ok(SessionState::Connected { node }) => Ok(node.clone()),
+            Ok(SessionState::Terminated(error)) => Err(error.clone()),
+            Ok(SessionState::Connecting) | Err(_) => Err(Error::Closed),
         }
     }
 
     /// Waits until the client has ended, and returns the reason.
     pub async fn ended(&self) -> Error {
-        let mut standing = self.standing.clone();
-        let standing = standing
-            .wait_for(|standing| matches!(standing, Standing::Ended(_)))
+        let mut phase = self.phase.clone();
+        let phase = phase
+            .wait_for(|phase| matches!(phase, SessionState::Terminated(_)))
             .await;
-        match standing.as_deref() {
-            Ok(Standing::Ended(error)) => error.clone(),
+        match phase.as_deref() {
+            Ok(SessionState::Terminated(error)) => error.clone(),
             _ => Error::Closed,
         }
     }
 
     /// The current problem, if there is one.
     #[must_use]
-    pub fn trouble(&self) -> Option<ConnectionState> {
-        self.trouble.borrow().clone()
+    pub fn connection_state(&self) -> Option<ConnectionState> {
+        self.connection_state.borrow().clone()
     }
 
     /// Waits until there is a problem, and returns it; `None` when the client has ended.
-    pub async fn troubled(&self) -> Option<ConnectionState> {
-        let mut trouble = self.trouble.clone();
-        let trouble = trouble.wait_for(Option::is_some).await;
-        trouble.ok().and_then(|trouble| trouble.clone())
+    pub async fn wait_for_problem(&self) -> Option<ConnectionState> {
+        let mut connection_state = self.connection_state.clone();
+        let connection_state = connection_state.wait_for(Option::is_some).await;
+        connection_state
+            .ok()
+            .and_then(|connection_state| connection_state.clone())
     }
 
     /// Queues a message. Waits while `pending_max` messages are unanswered, or `conversation_pending_max` to this
@@ -199,7 +205,7 @@ impl Client {
         options: SendOptions,
     ) -> Result<SendHandle, Error> {
         let to = to.into();
-        let permit = self.unless_ended(self.pending.room(&to)).await?;
+        let permit = self.unless_ended(self.pending_limit.acquire(&to)).await?;
         let id = options.id.unwrap_or_else(|| Uuid::new_v4().to_string());
         let message = Outgoing {
             id: id.clone(),
@@ -210,16 +216,17 @@ impl Client {
                 u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
             }),
             urgent: options.urgent,
-            about: options.about.map(Box::new),
-            made: Moment::now(),
+            relates_to: options.relates_to.map(Box::new),
+            created_at: Moment::now(),
             sent_at_ms: options.sent_at_ms,
         };
         let (reply, response) = oneshot::channel();
-        self.command(Command::Send(message, reply, permit)).await?;
+        self.send_command(Command::Send(message, reply, permit))
+            .await?;
         Ok(SendHandle {
             id,
-            answer: response,
-            standing: self.standing.clone(),
+            response,
+            phase: self.phase.clone(),
         })
     }
 
@@ -228,20 +235,26 @@ impl Client {
     ///
     /// # Errors
     /// When the client does not watch receipts, the server no longer remembers the message, or the client has ended.
-    pub async fn wait_status(&self, response: &Answer, status: Status) -> Result<Answer, Error> {
+    pub async fn wait_status(
+        &self,
+        response: &SendResult,
+        status: Status,
+    ) -> Result<SendResult, Error> {
         if response.has_reached(status) {
             return Ok(response.clone());
         }
-        if !self.watches {
+        if !self.watches_receipts {
             return Err(Error::Invalid(
                 "this client does not receive receipts: connect it with Options::watch".to_owned(),
             ));
         }
-        let permit = self.unless_ended(self.open.room(&response.to)).await?;
-        let (reply, settled) = oneshot::channel();
-        self.command(Command::WaitStatus(response.clone(), status, reply, permit))
+        let permit = self
+            .unless_ended(self.status_wait_limit.acquire(&response.to))
             .await?;
-        self.reply(settled).await
+        let (reply, settled) = oneshot::channel();
+        self.send_command(Command::WaitStatus(response.clone(), status, reply, permit))
+            .await?;
+        self.await_reply(settled).await
     }
 
     /// The entries of the user's own queue. Needs a client with `Options::attach`.
@@ -252,8 +265,8 @@ impl Client {
 
     /// Who of the user's contacts is online, and who is writing to the user. Needs a client with `Options::attach`.
     #[must_use]
-    pub fn signals(&self) -> Signals {
-        Signals(Arc::clone(&self.signals))
+    pub fn ephemeral_events(&self) -> EphemeralEvents {
+        EphemeralEvents(Arc::clone(&self.ephemeral_events))
     }
 
     /// Shows the user's presence to the contacts that may see it. They also learn when the client has ended. Needs a client
@@ -262,7 +275,7 @@ impl Client {
     /// # Errors
     /// When the client has ended.
     pub async fn set_presence(&self, presence: Presence) -> Result<(), Error> {
-        self.signal(String::new(), ephemeral_event::Event::Presence(presence))
+        self.send_ephemeral(String::new(), ephemeral_event::Event::Presence(presence))
             .await
     }
 
@@ -271,9 +284,16 @@ impl Client {
     ///
     /// # Errors
     /// When the client has ended.
-    pub async fn ask_presence(&self, of: impl Into<String>, own: Presence) -> Result<(), Error> {
-        self.signal(of.into(), ephemeral_event::Event::Presence(own))
-            .await
+    pub async fn probe_presence(
+        &self,
+        contact: impl Into<String>,
+        own_presence: Presence,
+    ) -> Result<(), Error> {
+        self.send_ephemeral(
+            contact.into(),
+            ephemeral_event::Event::Presence(own_presence),
+        )
+        .await
     }
 
     /// Tells another user whether this one is writing a message to him. Lost without a session. Needs a client with
@@ -282,17 +302,17 @@ impl Client {
     /// # Errors
     /// When the client has ended.
     pub async fn set_typing(&self, to: impl Into<String>, typing: bool) -> Result<(), Error> {
-        self.signal(to.into(), ephemeral_event::Event::Typing(typing))
+        self.send_ephemeral(to.into(), ephemeral_event::Event::Typing(typing))
             .await
     }
 
-    async fn signal(&self, to: String, signal: ephemeral_event::Event) -> Result<(), Error> {
-        let signal = EphemeralEvent {
+    async fn send_ephemeral(&self, to: String, event: ephemeral_event::Event) -> Result<(), Error> {
+        let event = EphemeralEvent {
             to,
-            event: Some(signal),
+            event: Some(event),
             ..EphemeralEvent::default()
         };
-        self.command(Command::Signal(signal)).await
+        self.send_command(Command::Ephemeral(event)).await
     }
 
     /// Receipts that arrive from now on.
@@ -313,11 +333,11 @@ impl Client {
     /// Pass cursors in the order in which they arrived. If the server is restored twice, later
     /// cursors can be lower than earlier ones.
     pub fn ack(&self, cursor: Cursor) {
-        self.wanted.send_if_modified(|wanted| {
-            let cursor = wanted.rewind.map(cursor);
-            let newer = Some(cursor) > wanted.cursor;
+        self.ack_target.send_if_modified(|ack_target| {
+            let cursor = ack_target.rewind.map(cursor);
+            let newer = Some(cursor) > ack_target.cursor;
             if newer {
-                wanted.cursor = Some(cursor);
+                ack_target.cursor = Some(cursor);
             }
             newer
         });
@@ -325,10 +345,10 @@ impl Client {
 
     /// Acknowledges receipts up to `revision` for this device. Cumulative; returns at once.
     pub fn ack_receipts(&self, revision: u64) {
-        self.wanted.send_if_modified(|wanted| {
-            let newer = Some(revision) > wanted.receipts;
+        self.ack_target.send_if_modified(|ack_target| {
+            let newer = Some(revision) > ack_target.receipts;
             if newer {
-                wanted.receipts = Some(revision);
+                ack_target.receipts = Some(revision);
             }
             newer
         });
@@ -342,9 +362,9 @@ impl Client {
         let acked = Arc::clone(&self.acked);
         let permit = self.unless_ended(acked.acquire_owned()).await?;
         let (reply, committed) = oneshot::channel();
-        self.command(Command::WaitAcked(cursor, reply, permit))
+        self.send_command(Command::WaitAcked(cursor, reply, permit))
             .await?;
-        self.reply(committed).await
+        self.await_reply(committed).await
     }
 
     /// Tells the user or group `from` that all messages up to `up_to` were read. The mark is sent when the
@@ -352,20 +372,26 @@ impl Client {
     ///
     /// # Errors
     /// When the mark was rejected permanently, or the client has ended.
-    pub async fn mark_read(&self, from: impl Into<Source>, up_to: Cursor) -> Result<Cursor, Error> {
+    pub async fn mark_read(
+        &self,
+        from: impl Into<MessageSource>,
+        up_to: Cursor,
+    ) -> Result<Cursor, Error> {
         let from = from.into();
-        let permit = self.unless_ended(self.reads.room(&from.from)).await?;
-        let (reply, marked) = oneshot::channel();
-        self.command(Command::Read(from, up_to, reply, permit))
+        let permit = self
+            .unless_ended(self.read_mark_limit.acquire(&from.from))
             .await?;
-        self.reply(marked).await
+        let (reply, marked) = oneshot::channel();
+        self.send_command(Command::MarkRead(from, up_to, reply, permit))
+            .await?;
+        self.await_reply(marked).await
     }
 
     /// Waits until acknowledgements are committed, at most `close_timeout`, and ends the session. Unanswered messages
     /// get [`Error::Closed`].
     pub async fn close(self) {
         let (reply, closed) = oneshot::channel();
-        if self.command(Command::Close(reply)).await.is_ok() {
+        if self.send_command(Command::Close(reply)).await.is_ok() {
             // A channel dropped without an answer also means that the client has ended.
             let _ = closed.await;
         }
@@ -373,22 +399,22 @@ impl Client {
 
     async fn unless_ended<T>(
         &self,
-        room: impl Future<Output = Result<T, AcquireError>>,
+        acquire: impl Future<Output = Result<T, AcquireError>>,
     ) -> Result<T, Error> {
         tokio::select! {
-            room = room => room.map_err(|_| Error::Closed),
+            acquire = acquire => acquire.map_err(|_| Error::Closed),
             error = self.ended() => Err(error),
         }
     }
 
-    async fn command(&self, command: Command) -> Result<(), Error> {
+    async fn send_command(&self, command: Command) -> Result<(), Error> {
         match self.commands.send(Box::new(command)).await {
             Ok(()) => Ok(()),
             Err(_) => Err(self.ended().await),
         }
     }
 
-    async fn reply<T>(&self, reply: oneshot::Receiver<Result<T, Error>>) -> Result<T, Error> {
+    async fn await_reply<T>(&self, reply: oneshot::Receiver<Result<T, Error>>) -> Result<T, Error> {
         match reply.await {
             Ok(result) => result,
             Err(_) => Err(self.ended().await),
@@ -408,8 +434,8 @@ fn subscribe<T: Clone>(sender: &broadcast::WeakSender<T>) -> broadcast::Receiver
 #[derive(Debug)]
 pub struct SendHandle {
     id: String,
-    answer: oneshot::Receiver<Result<Answer, Error>>,
-    standing: watch::Receiver<Standing>,
+    response: oneshot::Receiver<Result<SendResult, Error>>,
+    phase: watch::Receiver<SessionState>,
 }
 
 impl SendHandle {
@@ -421,15 +447,15 @@ impl SendHandle {
 }
 
 impl Future for SendHandle {
-    type Output = Result<Answer, Error>;
+    type Output = Result<SendResult, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Poll::Ready(match ready!(Pin::new(&mut self.answer).poll(context)) {
+        Poll::Ready(match ready!(Pin::new(&mut self.response).poll(context)) {
             Ok(result) => result,
             // The task has dropped the channel: the client has ended.
-            Err(_) => Err(match &*self.standing.borrow() {
-                Standing::Ended(error) => error.clone(),
-                Standing::Connecting | Standing::Up { .. } => Error::Closed,
+            Err(_) => Err(match &*self.phase.borrow() {
+                SessionState::Terminated(error) => error.clone(),
+                SessionState::Connecting | SessionState::Connected { .. } => Error::Closed,
             }),
         })
     }

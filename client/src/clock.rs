@@ -6,7 +6,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
-const COUNTS_SLEEP: ClockId = ClockId::Boottime;
+const SUSPEND_AWARE_CLOCK: ClockId = ClockId::Boottime;
 /// On Apple's systems this clock includes sleep. Elsewhere a message sent after a sleep may be dated too early.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const COUNTS_SLEEP: ClockId = ClockId::Monotonic;
@@ -17,34 +17,34 @@ pub(crate) struct Moment(Duration);
 
 impl Moment {
     pub(crate) fn now() -> Self {
-        let time = clock_gettime(COUNTS_SLEEP);
+        let time = clock_gettime(SUSPEND_AWARE_CLOCK);
         let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
         let nanoseconds = u32::try_from(time.tv_nsec).unwrap_or_default();
         let now = Duration::new(seconds, nanoseconds);
         #[cfg(test)]
-        let now = now + tests::slept();
+        let now = now + tests::suspended_time();
         Self(now)
     }
 }
 
 /// Measures how long the machine has slept since this value was created.
 #[derive(Debug)]
-pub(crate) struct Sleep {
-    awake: Instant,
-    at: Moment,
+pub(crate) struct SuspendTimer {
+    started: Instant,
+    started_moment: Moment,
 }
 
-impl Sleep {
-    pub(crate) fn since_now() -> Self {
+impl SuspendTimer {
+    pub(crate) fn start() -> Self {
         Self {
-            awake: Instant::now(),
-            at: Moment::now(),
+            started: Instant::now(),
+            started_moment: Moment::now(),
         }
     }
 
-    pub(crate) fn length(&self) -> Duration {
-        let passed = Moment::now().0.saturating_sub(self.at.0);
-        passed.saturating_sub(self.awake.elapsed())
+    pub(crate) fn suspended_for(&self) -> Duration {
+        let total = Moment::now().0.saturating_sub(self.started_moment.0);
+        total.saturating_sub(self.started.elapsed())
     }
 }
 
@@ -72,15 +72,15 @@ pub(crate) mod tests {
     use super::*;
 
     thread_local! {
-        static SLEPT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+        static SUSPENDED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     }
 
     /// Simulates a sleep of the machine for clients in this thread.
-    pub(crate) fn sleep(duration: Duration) {
-        SLEPT.set(SLEPT.get() + duration);
+    pub(crate) fn simulate_suspend(duration: Duration) {
+        SUSPENDED.set(SUSPENDED.get() + duration);
     }
 
-    pub(super) fn slept() -> Duration {
-        SLEPT.get()
+    pub(super) fn suspended_time() -> Duration {
+        SUSPENDED.get()
     }
 }

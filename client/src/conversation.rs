@@ -15,32 +15,32 @@ use crate::backoff::Backoff;
 use crate::clock::ServerClock;
 use crate::error::{Error, ServerError};
 use crate::limits::Permit;
-use crate::message::{Answer, Outgoing};
+use crate::message::{Outgoing, SendResult};
 
-pub(crate) type Reply = oneshot::Sender<Result<Answer, Error>>;
+pub(crate) type Reply = oneshot::Sender<Result<SendResult, Error>>;
 
 /// What the rest of the client must do after an answer.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Taken {
+pub(crate) enum ResponseOutcome {
     /// The message is not in flight: an earlier answer has settled it.
-    Stray,
+    Stale,
     /// Final, and passed to the caller.
     Settled,
     /// The message must be sent again after a pause, for this reason.
     Retry(ServerError),
     /// The server's clock is wrong or was measured wrongly: connect to another server, then send again.
-    Remeasure(ServerError),
+    ResyncClock(ServerError),
 }
 
 #[derive(Debug)]
 pub(crate) struct Conversation {
-    chain: u64,
+    producer_id: u64,
     next_position: u64,
-    unanswered: VecDeque<Pending>,
+    pending: VecDeque<PendingMessage>,
     /// The ids of `unanswered`. Most ids are new, and a search through `unanswered` for each would take quadratic time.
     ids: HashSet<String>,
     /// Everything before this index has been sent on this connection.
-    next: usize,
+    next_index: usize,
     in_flight: usize,
     /// Set while the conversation is stalled.
     stall: Option<Stall>,
@@ -50,12 +50,12 @@ pub(crate) struct Conversation {
 #[derive(Debug, Default)]
 struct Stall {
     until: Option<Instant>,
-    new_chain: bool,
+    needs_new_producer: bool,
     expected: Option<u64>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct PendingMessage {
     message: Outgoing,
     position: u64,
     in_flight: bool,
@@ -69,13 +69,13 @@ pub(crate) struct Pending {
 }
 
 impl Conversation {
-    pub(crate) fn new(chain: u64, backoff: Backoff) -> Self {
+    pub(crate) fn new(producer_id: u64, backoff: Backoff) -> Self {
         Self {
-            chain,
+            producer_id,
             next_position: 1,
-            unanswered: VecDeque::new(),
+            pending: VecDeque::new(),
             ids: HashSet::new(),
-            next: 0,
+            next_index: 0,
             in_flight: 0,
             stall: None,
             backoff,
@@ -83,21 +83,21 @@ impl Conversation {
     }
 
     /// The unanswered message with this id.
-    pub(crate) fn twin(&mut self, id: &str) -> Option<&mut Pending> {
+    pub(crate) fn find_duplicate(&mut self, id: &str) -> Option<&mut PendingMessage> {
         if !self.ids.contains(id) {
             return None;
         }
-        self.unanswered
+        self.pending
             .iter_mut()
             .find(|pending| pending.message.id == id)
     }
 
     pub(crate) fn push(&mut self, message: Outgoing, reply: Reply, mut permit: Permit) {
         if self.stall.is_some() {
-            permit.stand_aside();
+            permit.mark_stalled();
         }
         self.ids.insert(message.id.clone());
-        self.unanswered.push_back(Pending {
+        self.pending.push_back(PendingMessage {
             message,
             position: self.next_position,
             in_flight: false,
@@ -112,29 +112,29 @@ impl Conversation {
 
     /// Whether every message is answered.
     pub(crate) fn is_idle(&self) -> bool {
-        self.unanswered.is_empty()
+        self.pending.is_empty()
     }
 
     /// Whether [`send`](Self::send) would find something.
     pub(crate) fn has_next(&self) -> bool {
-        self.stall.is_none() && self.next < self.unanswered.len()
+        self.stall.is_none() && self.next_index < self.pending.len()
     }
 
     /// Whether this message waits for its answer on this connection.
     pub(crate) fn is_in_flight(&self, id: &str) -> bool {
-        self.find(id).is_some()
+        self.find_in_flight(id).is_some()
     }
 
     /// When the pause ends, if the conversation is stalled and has nothing in flight. `Some(None)` means at once.
-    pub(crate) fn pause(&self) -> Option<Option<Instant>> {
+    pub(crate) fn resume_at(&self) -> Option<Option<Instant>> {
         let stall = self.stall.as_ref().filter(|_| self.in_flight == 0)?;
         Some(stall.until)
     }
 
-    fn find(&self, id: &str) -> Option<usize> {
-        self.unanswered
+    fn find_in_flight(&self, id: &str) -> Option<usize> {
+        self.pending
             .iter()
-            .take(self.next)
+            .take(self.next_index)
             .position(|pending| pending.in_flight && pending.message.id == id)
     }
 
@@ -143,8 +143,8 @@ impl Conversation {
         if !self.has_next() {
             return None;
         }
-        let pending = self.unanswered.get_mut(self.next)?;
-        self.next += 1;
+        let pending = self.pending.get_mut(self.next_index)?;
+        self.next_index += 1;
         self.in_flight += 1;
         let message = &pending.message;
         pending.in_flight = true;
@@ -152,77 +152,81 @@ impl Conversation {
         let sent_at_ms = pending
             .sent_at_ms
             .or(message.sent_at_ms)
-            .unwrap_or_else(|| clock.at(message.made));
+            .unwrap_or_else(|| clock.at(message.created_at));
         let sent_at_ms = sent_at_ms.min(pending.sent_at_max.unwrap_or(u64::MAX));
         pending.sent_at_ms = Some(sent_at_ms);
         Some(v1::Send {
             id: message.id.clone(),
             to: to.to_owned(),
-            producer_id: self.chain,
+            producer_id: self.producer_id,
             position: pending.position,
             kind: message.kind as i32,
             body: message.body.clone(),
             sent_at_ms,
             ttl_ms: message.ttl_ms,
             urgent: message.urgent,
-            relates_to: message.about.clone(),
+            relates_to: message.relates_to.clone(),
             status_of: None,
             last_removal: None,
         })
     }
 
-    pub(crate) fn answer(&mut self, response: v1::SendResponse, now: Instant) -> Taken {
-        let Some(index) = self.find(&response.id) else {
-            return Taken::Stray;
+    pub(crate) fn handle_response(
+        &mut self,
+        response: v1::SendResponse,
+        now: Instant,
+    ) -> ResponseOutcome {
+        let Some(index) = self.find_in_flight(&response.id) else {
+            return ResponseOutcome::Stale;
         };
         self.in_flight -= 1;
         let status = response.status();
         let expected = response.error.as_ref().map(|error| error.expected_position);
         let rejection = response.error.map(ServerError::from);
-        let pending = &mut self.unanswered[index];
+        let pending = &mut self.pending[index];
         pending.in_flight = false;
         let rejection = match (status, rejection) {
             (Status::Rejected, rejection) => rejection.unwrap_or_else(|| {
-                ServerError::of(Code::Internal, "the server rejected without a reason")
+                ServerError::new(Code::Internal, "the server rejected without a reason")
             }),
             (Status::Unspecified, _) => {
-                ServerError::of(Code::Internal, "the server answered without a status")
+                ServerError::new(Code::Internal, "the server answered without a status")
             }
             (status, _) => {
                 self.backoff.reset();
-                self.settle(index, status, response.message_ref, None);
-                return Taken::Settled;
+                self.complete(index, status, response.message_ref, None);
+                return ResponseOutcome::Settled;
             }
         };
         if rejection.retryable {
-            return self.stand_still(rejection, expected, now);
+            return self.handle_retryable_rejection(rejection, expected, now);
         }
         if rejection.code == Code::Internal {
             // It is unknown whether the server used this position, so the messages behind it get a new chain.
-            self.stall.get_or_insert_default().new_chain = true;
+            self.stall.get_or_insert_default().needs_new_producer = true;
         }
         self.backoff.reset();
-        self.settle(index, Status::Rejected, None, Some(rejection));
-        Taken::Settled
+        self.complete(index, Status::Rejected, None, Some(rejection));
+        ResponseOutcome::Settled
     }
 
-    fn settle(
+    fn complete(
         &mut self,
         index: usize,
         status: Status,
-        place: Option<v1::Cursor>,
+        message_ref: Option<v1::Cursor>,
         error: Option<ServerError>,
     ) {
-        let Some(pending) = self.unanswered.remove(index) else {
+        let Some(pending) = self.pending.remove(index) else {
             return;
         };
-        self.next -= 1;
+        self.next_index -= 1;
         self.ids.remove(&pending.message.id);
-        let response = Answer {
+        let response = SendResult {
             id: pending.message.id,
             to: pending.message.to,
             status,
-            place: place.map(Into::into),
+            message_ref: message_ref.map(Into::into),
             error,
             watch: pending.watch,
         };
@@ -231,76 +235,77 @@ impl Conversation {
         }
     }
 
-    fn stand_still(
+    fn handle_retryable_rejection(
         &mut self,
         rejection: ServerError,
         expected: Option<u64>,
         now: Instant,
-    ) -> Taken {
+    ) -> ResponseOutcome {
         // One pause for a burst of rejections: the messages behind the first get POSITION_GAP only because of it.
-        let first = self.stall.is_none();
-        if first {
-            let pending = self.unanswered.iter_mut();
+        let is_new_stall = self.stall.is_none();
+        if is_new_stall {
+            let pending = self.pending.iter_mut();
             let permits = pending.flat_map(|pending| &mut pending.permits);
-            permits.for_each(Permit::stand_aside);
+            permits.for_each(Permit::mark_stalled);
         }
         let stall = self.stall.get_or_insert_default();
-        let positions = matches!(rejection.code, Code::PositionGap | Code::UnknownProducer);
+        let is_position_error = matches!(rejection.code, Code::PositionGap | Code::UnknownProducer);
         match rejection.code {
             Code::PositionGap => stall.expected = expected,
-            Code::UnknownProducer => stall.new_chain = true,
+            Code::UnknownProducer => stall.needs_new_producer = true,
             _ => {}
         }
-        if first || (!positions && stall.until.is_none()) {
+        if is_new_stall || (!is_position_error && stall.until.is_none()) {
             // A wrong position needs no pause, unless it occurs repeatedly.
-            let pause = self.backoff.pause();
-            let pause = pause.max(rejection.retry_after.unwrap_or_default());
-            stall.until = (!positions || !self.backoff.is_first()).then(|| now + pause);
+            let delay = self.backoff.next_delay();
+            let delay = delay.max(rejection.retry_after.unwrap_or_default());
+            stall.until =
+                (!is_position_error || !self.backoff.is_first_failure()).then(|| now + delay);
         }
         if rejection.code == Code::ClockAhead {
-            for pending in &mut self.unanswered {
+            for pending in &mut self.pending {
                 // The time may only decrease: with a later time an id would outlive the server's memory of it.
                 pending.sent_at_max = pending.sent_at_ms.take().or(pending.sent_at_max);
             }
-            Taken::Remeasure(rejection)
+            ResponseOutcome::ResyncClock(rejection)
         } else {
-            Taken::Retry(rejection)
+            ResponseOutcome::Retry(rejection)
         }
     }
 
     /// Starts again at the first unanswered message. Nothing is in flight.
     pub(crate) fn rewind(&mut self) {
-        (self.next, self.in_flight) = (0, 0);
-        for pending in &mut self.unanswered {
+        (self.next_index, self.in_flight) = (0, 0);
+        for pending in &mut self.pending {
             pending.in_flight = false;
         }
         let Some(stall) = self.stall.take() else {
             return;
         };
-        let first = self.unanswered.front().map(|pending| pending.position);
-        let before_all =
+        let first = self.pending.front().map(|pending| pending.position);
+        let expects_earlier_position =
             matches!((first, stall.expected), (Some(first), Some(expected)) if expected < first);
-        if stall.new_chain || before_all {
+        if stall.needs_new_producer || expects_earlier_position {
             self.renumber();
         }
     }
 
     /// Rejects messages that are too large and were never sent, and returns their number. Nothing is in flight.
     pub(crate) fn reject_unsent_above(&mut self, bytes_max: usize) -> usize {
-        let before = self.unanswered.len();
-        for pending in std::mem::take(&mut self.unanswered) {
+        let before = self.pending.len();
+        for pending in std::mem::take(&mut self.pending) {
             let unsent = pending.sent_at_ms.is_none() && pending.sent_at_max.is_none();
             if !unsent || pending.message.body.len() <= bytes_max {
-                self.unanswered.push_back(pending);
+                self.pending.push_back(pending);
                 continue;
             }
             self.ids.remove(&pending.message.id);
-            let response = too_large(pending.message);
+            let response = too_large_response(pending.message);
             for reply in pending.replies {
                 let _ = reply.send(Ok(response.clone()));
             }
         }
-        let rejected = before - self.unanswered.len();
+        let rejected = before - self.pending.len();
         if rejected > 0 {
             // The positions of the rejected messages would be gaps.
             self.renumber();
@@ -310,47 +315,43 @@ impl Conversation {
 
     /// Answers every unanswered message with this error.
     pub(crate) fn fail(self, error: &Error) {
-        for reply in self
-            .unanswered
-            .into_iter()
-            .flat_map(|pending| pending.replies)
-        {
+        for reply in self.pending.into_iter().flat_map(|pending| pending.replies) {
             let _ = reply.send(Err(error.clone()));
         }
     }
 
     fn renumber(&mut self) {
-        self.chain = draw_chain();
+        self.producer_id = generate_producer_id();
         self.next_position = 1;
-        for pending in &mut self.unanswered {
+        for pending in &mut self.pending {
             pending.position = self.next_position;
             self.next_position += 1;
         }
     }
 }
 
-impl Pending {
+impl PendingMessage {
     /// Adds a caller that waits for the same answer.
-    pub(crate) fn join(&mut self, reply: Reply, permit: Permit) {
+    pub(crate) fn add_waiter(&mut self, reply: Reply, permit: Permit) {
         self.replies.push(reply);
         self.permits.push(permit);
     }
 }
 
 /// The answer to a message that is too large to be sent.
-pub(crate) fn too_large(message: Outgoing) -> Answer {
-    let why = "the body is larger than the server accepts";
-    Answer {
+pub(crate) fn too_large_response(message: Outgoing) -> SendResult {
+    let reason = "the body is larger than the server accepts";
+    SendResult {
         id: message.id,
         to: message.to,
         status: Status::Rejected,
-        place: None,
-        error: Some(ServerError::of(Code::TooLarge, why)),
+        message_ref: None,
+        error: Some(ServerError::new(Code::TooLarge, reason)),
         watch: 0,
     }
 }
 
 /// Draws a random chain; never 0.
-pub(crate) fn draw_chain() -> u64 {
+pub(crate) fn generate_producer_id() -> u64 {
     rand::random_range(1..=u64::MAX)
 }

@@ -3,16 +3,18 @@
 /// The name without characters that nobody sees. They break the line, or change the direction of the text behind them, so that a program
 /// looks like a picture.
 #[must_use]
-pub fn clean_name(name: &str) -> String {
-    name.chars().filter(|letter| !is_hidden(*letter)).collect()
+pub fn sanitize_display_name(name: &str) -> String {
+    name.chars()
+        .filter(|character| !is_hidden(*character))
+        .collect()
 }
 
-fn is_hidden(letter: char) -> bool {
-    let is_mark = matches!(
-        letter,
+fn is_hidden(character: char) -> bool {
+    let is_format_char = matches!(
+        character,
         '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}'
     );
-    is_mark || letter.is_control()
+    is_format_char || character.is_control()
 }
 
 #[cfg(test)]
@@ -20,11 +22,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_no_hidden_characters() {
-        assert_eq!(clean_name("photo_\u{202e}gpj.exe"), "photo_gpj.exe");
-        assert_eq!(clean_name("\u{feff}a\nb\u{1b}\u{2066}c\u{2069}"), "abc");
-        for kept in ["Zoë", "محمد", "👩\u{200d}🚀 Ann", "می\u{200c}خواهم"] {
-            assert_eq!(clean_name(kept), kept);
+    fn strips_hidden_characters() {
+        assert_eq!(
+            sanitize_display_name("photo_\u{202e}gpj.exe"),
+            "photo_gpj.exe"
+        );
+        assert_eq!(
+            sanitize_display_name("\u{feff}a\nb\u{1b}\u{2066}c\u{2069}"),
+            "abc"
+        );
+        for name in ["Zoë", "محمد", "👩\u{200d}🚀 Ann", "می\u{200c}خواهم"] {
+            assert_eq!(sanitize_display_name(name), name);
         }
     }
 }

@@ -10,71 +10,71 @@ use tokio::sync::{OwnedSemaphorePermit, broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::acks::{self, Wanted};
+use crate::acks::{self, AckTarget};
 use crate::backoff::Backoff;
-use crate::clock::Sleep;
-use crate::connection::{Connection, Failure, of_goodbye, of_status};
+use crate::clock::SuspendTimer;
+use crate::connection::{Connection, Failure, failure_from_goodbye, failure_from_status};
 use crate::error::{ConnectionState, Error};
 use crate::limits::Permit;
-use crate::message::{Answer, Cursor, Event, Incoming, Outgoing, Receipt, Source};
+use crate::message::{Cursor, Event, Incoming, MessageSource, Outgoing, Receipt, SendResult};
 use crate::options::Options;
-use crate::servers::Servers;
+use crate::servers::ServerList;
 use crate::state::{Effect, State};
-use crate::tls::Authorities;
+use crate::tls::TlsVerifier;
 use crate::{conversation, read_marks, receipts};
 
 /// Time for the last frames to be sent when the client closes.
-const FAREWELL: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Commands from the caller. Each command that has to wait in the task holds a permit of its kind.
 #[derive(Debug)]
 pub(crate) enum Command {
     Send(Outgoing, conversation::Reply, Permit),
-    Read(Source, Cursor, read_marks::Reply, Permit),
-    WaitStatus(Answer, Status, receipts::Reply, Permit),
+    MarkRead(MessageSource, Cursor, read_marks::Reply, Permit),
+    WaitStatus(SendResult, Status, receipts::Reply, Permit),
     WaitAcked(Cursor, acks::Reply, OwnedSemaphorePermit),
-    Signal(v1::EphemeralEvent),
+    Ephemeral(v1::EphemeralEvent),
     Close(oneshot::Sender<()>),
 }
 
 /// Whether the client has a session.
 #[derive(Clone, Debug, Default)]
-pub(crate) enum Standing {
+pub(crate) enum SessionState {
     #[default]
     Connecting,
-    Up {
+    Connected {
         node: String,
     },
-    Ended(Error),
+    Terminated(Error),
 }
 
 /// The task's ends of the channels to the caller.
 #[derive(Debug)]
-pub(crate) struct Caller {
+pub(crate) struct CallerChannels {
     // A channel has room for 32 items from the beginning. Boxed, they cost an idle client little.
     pub(crate) commands: mpsc::Receiver<Box<Command>>,
-    pub(crate) wanted: watch::Receiver<Wanted>,
-    pub(crate) wanted_sender: watch::Sender<Wanted>,
+    pub(crate) requested_acks: watch::Receiver<AckTarget>,
+    pub(crate) requested_acks_sender: watch::Sender<AckTarget>,
     pub(crate) entries: mpsc::Sender<Box<Incoming>>,
-    pub(crate) signals: mpsc::Sender<Box<v1::EphemeralEvent>>,
+    pub(crate) ephemeral_events: mpsc::Sender<Box<v1::EphemeralEvent>>,
     pub(crate) receipts: broadcast::Sender<Receipt>,
     pub(crate) events: broadcast::Sender<Event>,
-    pub(crate) standing: watch::Sender<Standing>,
-    pub(crate) trouble: watch::Sender<Option<ConnectionState>>,
+    pub(crate) session_state: watch::Sender<SessionState>,
+    pub(crate) connection_state: watch::Sender<Option<ConnectionState>>,
     pub(crate) dropped: CancellationToken,
 }
 
 /// How the client gets its sessions.
-pub(crate) enum Way {
+pub(crate) enum ConnectMode {
     /// From any of these servers, again and again. The authorities are `None` without TLS.
-    Network(Servers, Option<Authorities>),
+    Network(ServerList, Option<TlsVerifier>),
     /// There is one session, over these streams.
-    Once(Connection),
+    SingleSession(Connection),
 }
 
 pub(crate) struct Driver {
     options: Options,
-    caller: Caller,
+    caller: CallerChannels,
     state: State,
     backoff: Backoff,
     /// Attach without a cursor, because the server rejected the client's cursor.
@@ -88,15 +88,15 @@ struct Closing {
 }
 
 /// How a session ended.
-enum End {
+enum SessionEnd {
     Failed(Failure),
     Closed,
 }
 
 impl Driver {
-    pub(crate) fn new(options: Options, caller: Caller) -> Self {
+    pub(crate) fn new(options: Options, caller: CallerChannels) -> Self {
         Self {
-            state: State::new(options.clone(), caller.wanted.clone()),
+            state: State::new(options.clone(), caller.requested_acks.clone()),
             backoff: Backoff::new(options.backoff_min, options.backoff_max),
             cursor_rejected: false,
             closing: None,
@@ -105,14 +105,14 @@ impl Driver {
         }
     }
 
-    pub(crate) async fn run(mut self: Box<Self>, way: Way) {
+    pub(crate) async fn run(mut self: Box<Self>, mode: ConnectMode) {
         let dropped = self.caller.dropped.clone();
         let connected = async {
-            match way {
-                Way::Network(servers, authorities) => {
+            match mode {
+                ConnectMode::Network(servers, authorities) => {
                     self.keep_connected(servers, authorities).await
                 }
-                Way::Once(connection) => self.connect_once(connection).await,
+                ConnectMode::SingleSession(connection) => self.connect_once(connection).await,
             }
         };
         let error = tokio::select! {
@@ -120,10 +120,10 @@ impl Driver {
             error = connected => error,
         };
         self.caller
-            .standing
-            .send_replace(Standing::Ended(error.clone()));
+            .session_state
+            .send_replace(SessionState::Terminated(error.clone()));
         self.state.fail(&error);
-        let _ = self.caller.events.send(Event::Ended(error));
+        let _ = self.caller.events.send(Event::Terminated(error));
         for reply in self.closing.into_iter().flat_map(|closing| closing.replies) {
             let _ = reply.send(());
         }
@@ -133,21 +133,23 @@ impl Driver {
     /// Returns the reason when the only session has ended.
     async fn connect_once(&mut self, connection: Connection) -> Error {
         const SERVER: &str = "this node";
-        let (hello, limit) = (self.hello(), self.options.connect_timeout);
-        let begin = Box::pin(connection.begin(SERVER, hello, limit));
-        let end = match self.meanwhile(begin).await {
-            None => End::Closed,
-            Some(Err(failure)) => End::Failed(failure),
+        let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
+        let handshake = Box::pin(connection.handshake_existing(SERVER, hello, connect_timeout));
+        let end = match self.run_until(handshake).await {
+            None => SessionEnd::Closed,
+            Some(Err(failure)) => SessionEnd::Failed(failure),
             Some(Ok((connection, welcome))) => {
-                self.connected(welcome);
+                self.on_connected(welcome);
                 self.serve(SERVER, connection).await
             }
         };
         match end {
-            End::Closed => Error::Closed,
-            End::Failed(Failure::Final(error)) => error,
-            End::Failed(Failure::BadCursor(rejection)) => Error::Ended(rejection),
-            End::Failed(Failure::Lost(reason) | Failure::Elsewhere { reason, .. }) => {
+            SessionEnd::Closed => Error::Closed,
+            SessionEnd::Failed(Failure::Fatal(error)) => error,
+            SessionEnd::Failed(Failure::BadCursor(rejection)) => {
+                Error::SessionTerminated(rejection)
+            }
+            SessionEnd::Failed(Failure::Lost(reason) | Failure::Redirect { reason, .. }) => {
                 Error::Unreachable(reason)
             }
         }
@@ -156,23 +158,23 @@ impl Driver {
     /// Returns the reason when the client has ended.
     async fn keep_connected(
         &mut self,
-        mut servers: Servers,
-        authorities: Option<Authorities>,
+        mut servers: ServerList,
+        authorities: Option<TlsVerifier>,
     ) -> Error {
         let mut failures = 0;
         loop {
             let (first, second) = (servers.next(), servers.peek());
-            let (hello, limit) = (self.hello(), self.options.connect_timeout);
+            let (hello, connect_timeout) = (self.hello(), self.options.connect_timeout);
             let authorities = authorities.clone();
             // Boxed, because it is far larger than all that a client needs afterwards.
-            let connect = Box::pin(Connection::open_either(
+            let connect = Box::pin(Connection::open_hedged(
                 first,
                 second.clone(),
                 authorities,
                 hello,
-                limit,
+                connect_timeout,
             ));
-            let Some((server, opened)) = self.meanwhile(connect).await else {
+            let Some((server, opened)) = self.run_until(connect).await else {
                 return Error::Closed;
             };
             if server == second {
@@ -182,45 +184,50 @@ impl Driver {
             let end = match opened {
                 Ok((connection, welcome)) => {
                     failures = 0;
-                    self.connected(welcome);
+                    self.on_connected(welcome);
                     let end = self.serve(&server, connection).await;
-                    self.state.disconnected();
+                    self.state.on_disconnected();
                     end
                 }
                 Err(failure) => {
                     failures += 1;
-                    End::Failed(failure)
+                    SessionEnd::Failed(failure)
                 }
             };
-            let pause = match end {
-                End::Closed => return Error::Closed,
-                End::Failed(Failure::Final(error)) => return error,
-                End::Failed(Failure::BadCursor(rejection)) if self.cursor_rejected => {
-                    return Error::Ended(rejection);
+            let delay = match end {
+                SessionEnd::Closed => return Error::Closed,
+                SessionEnd::Failed(Failure::Fatal(error)) => return error,
+                SessionEnd::Failed(Failure::BadCursor(rejection)) if self.cursor_rejected => {
+                    return Error::SessionTerminated(rejection);
                 }
-                End::Failed(failure) => self.failed(failure, failures, &mut servers),
+                SessionEnd::Failed(failure) => self.handle_failure(failure, failures, &mut servers),
             };
-            if self.meanwhile(sleep(pause)).await.is_none() {
+            if self.run_until(sleep(delay)).await.is_none() {
                 return Error::Closed;
             }
         }
     }
 
     /// The pause before the next attempt.
-    fn failed(&mut self, failure: Failure, failures: usize, servers: &mut Servers) -> Duration {
-        let (reason, pause) = match failure {
+    fn handle_failure(
+        &mut self,
+        failure: Failure,
+        failures: usize,
+        servers: &mut ServerList,
+    ) -> Duration {
+        let (reason, delay) = match failure {
             // After the session or an attempt failed, each other server is tried once without back-off.
             Failure::Lost(reason) if failures < servers.len() => {
                 (reason, self.options.backoff_min.mul_f64(rand::random()))
             }
-            Failure::Lost(reason) => (reason, self.backoff.pause()),
-            Failure::Elsewhere {
+            Failure::Lost(reason) => (reason, self.backoff.next_delay()),
+            Failure::Redirect {
                 reason,
                 servers: others,
                 after,
             } => {
-                servers.hint(&others);
-                (reason, after.max(self.backoff.pause()))
+                servers.set_hints(&others);
+                (reason, after.max(self.backoff.next_delay()))
             }
             Failure::BadCursor(rejection) => {
                 self.cursor_rejected = true;
@@ -228,15 +235,17 @@ impl Driver {
                 let _ = self.caller.events.send(Event::CursorReset);
                 (rejection.to_string(), Duration::ZERO)
             }
-            Failure::Final(error) => (error.to_string(), Duration::ZERO),
+            Failure::Fatal(error) => (error.to_string(), Duration::ZERO),
         };
-        tracing::debug!(reason, ?pause, "no session");
-        self.caller.standing.send_replace(Standing::Connecting);
+        tracing::debug!(reason, ?delay, "no session");
         self.caller
-            .trouble
+            .session_state
+            .send_replace(SessionState::Connecting);
+        self.caller
+            .connection_state
             .send_replace(Some(ConnectionState::Disconnected(reason.clone())));
         let _ = self.caller.events.send(Event::Disconnected { reason });
-        pause
+        delay
     }
 
     fn hello(&self) -> v1::Hello {
@@ -258,98 +267,100 @@ impl Driver {
                 received_seqs: self.state.inbox.received_seqs(),
             }),
             watch: self.options.watch,
-            client: self.options.software.clone(),
+            client: self.options.user_agent.clone(),
         }
     }
 
-    fn connected(&mut self, welcome: v1::Welcome) {
+    fn on_connected(&mut self, welcome: v1::Welcome) {
         if let Some(to) = welcome.rewind_to {
             let rewind = self.state.rewind(to.into());
-            self.caller.wanted_sender.send_modify(|wanted| {
-                *wanted = Wanted {
-                    cursor: wanted.cursor.map(|cursor| rewind.map(cursor)),
+            self.caller.requested_acks_sender.send_modify(|requested| {
+                *requested = AckTarget {
+                    cursor: requested.cursor.map(|cursor| rewind.map(cursor)),
                     receipts: None,
                     rewind,
                 };
             });
         }
-        self.state.connected(&welcome, Instant::now());
+        self.state.on_connected(&welcome, Instant::now());
         self.cursor_rejected = false;
         tracing::debug!(node = welcome.node, "session");
-        self.caller.trouble.send_replace(None);
-        self.caller.standing.send_replace(Standing::Up {
-            node: welcome.node.clone(),
-        });
+        self.caller.connection_state.send_replace(None);
+        self.caller
+            .session_state
+            .send_replace(SessionState::Connected {
+                node: welcome.node.clone(),
+            });
         let node = welcome.node;
         let _ = self.caller.events.send(Event::Connected { node });
     }
 
-    async fn serve(&mut self, server: &str, mut connection: Connection) -> End {
-        let sleep = Sleep::since_now();
+    async fn serve(&mut self, server: &str, mut connection: Connection) -> SessionEnd {
+        let sleep = SuspendTimer::start();
         loop {
             // Time-outs do not count this time. By now the server has closed the connection, or the network has changed.
-            if sleep.length() >= self.options.silence_max {
-                return End::Failed(Failure::Lost("this machine has slept".to_owned()));
+            if sleep.suspended_for() >= self.options.idle_timeout {
+                return SessionEnd::Failed(Failure::Lost("this machine has slept".to_owned()));
             }
             let now = Instant::now();
             if self.closing.is_some() && self.state.is_flushed() {
-                farewell(connection).await;
-                return End::Closed;
+                close_gracefully(connection).await;
+                return SessionEnd::Closed;
             }
-            let speak = self.state.has_next(now);
-            let wakes_at = self.state.wakes_at(now);
+            let can_send = self.state.has_next(now);
+            let deadline = self.state.next_deadline(now);
             tokio::select! {
                 biased;
                 frame = connection.inbound.try_next() => match frame {
                     Ok(Some(v1::ServerFrame { frame: Some(frame) })) => {
-                        let effect = self.state.take(frame, Instant::now());
-                        if let Some(failure) = self.perform(effect) {
-                            return End::Failed(failure);
+                        let effect = self.state.handle_frame(frame, Instant::now());
+                        if let Some(failure) = self.apply_effect(effect) {
+                            return SessionEnd::Failed(failure);
                         }
                     }
                     // A frame of a later protocol version.
                     Ok(Some(v1::ServerFrame { frame: None })) => {}
-                    Ok(None) => return End::Failed(Failure::Lost(format!("{server} ended the session"))),
-                    Err(status) => return End::Failed(of_status(server, &status)),
+                    Ok(None) => return SessionEnd::Failed(Failure::Lost(format!("{server} ended the session"))),
+                    Err(status) => return SessionEnd::Failed(failure_from_status(server, &status)),
                 },
-                permit = connection.outbound.reserve(), if speak => match permit {
+                permit = connection.outbound.reserve(), if can_send => match permit {
                     Ok(permit) => {
                         if let Some(frame) = self.state.next(now) {
                             permit.send(Box::new(ClientFrame { frame: Some(frame) }));
                         }
                     }
-                    Err(_) => return End::Failed(Failure::Lost(format!("{server} closed the stream"))),
+                    Err(_) => return SessionEnd::Failed(Failure::Lost(format!("{server} closed the stream"))),
                 },
-                closed = self.local() => if closed {
-                    return End::Closed;
+                closed = self.process_caller_event() => if closed {
+                    return SessionEnd::Closed;
                 },
-                () = sleep_until(wakes_at) => {
-                    if let Some(why) = self.state.is_dead(Instant::now()) {
-                        return End::Failed(Failure::Lost(format!("{server}: {why}")));
+                () = sleep_until(deadline) => {
+                    if let Some(reason) = self.state.timeout_reason(Instant::now()) {
+                        return SessionEnd::Failed(Failure::Lost(format!("{server}: {reason}")));
                     }
                 }
             }
         }
     }
 
-    fn perform(&mut self, effect: Effect) -> Option<Failure> {
+    fn apply_effect(&mut self, effect: Effect) -> Option<Failure> {
         match effect {
             Effect::None => {}
             Effect::Progress => {
                 self.backoff.reset();
                 self.caller
-                    .trouble
-                    .send_if_modified(|trouble| trouble.take().is_some());
+                    .connection_state
+                    .send_if_modified(|state| state.take().is_some());
             }
             Effect::Rejected(rejection) => {
                 // The caller cannot act on POSITION_GAP; the rejection that caused the gap is reported instead.
                 if rejection.code != v1::Code::PositionGap {
                     self.caller
-                        .trouble
+                        .connection_state
                         .send_replace(Some(ConnectionState::Rejected(rejection)));
                 }
             }
-            Effect::Tell(event) => {
+            Effect::Notify(event) => {
                 let _ = self.caller.events.send(event);
             }
             Effect::Receipts {
@@ -367,21 +378,23 @@ impl Driver {
                 }
             }
             // If the caller does not read them, they are lost.
-            Effect::Signal(signal) => drop(self.caller.signals.try_send(Box::new(signal))),
+            Effect::Ephemeral(ephemeral) => {
+                drop(self.caller.ephemeral_events.try_send(Box::new(ephemeral)))
+            }
             Effect::Reconnect(reason) => {
-                return Some(Failure::Elsewhere {
+                return Some(Failure::Redirect {
                     reason,
                     servers: Vec::new(),
                     after: Duration::ZERO,
                 });
             }
-            Effect::Goodbye(goodbye) => return Some(of_goodbye(goodbye)),
+            Effect::Goodbye(goodbye) => return Some(failure_from_goodbye(goodbye)),
         }
         None
     }
 
     /// Runs `future` and serves the caller meanwhile; `None` when the client has closed.
-    async fn meanwhile<F: Future>(&mut self, future: F) -> Option<F::Output> {
+    async fn run_until<F: Future>(&mut self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         loop {
             if self.closing.is_some() && self.state.is_flushed() {
@@ -390,7 +403,7 @@ impl Driver {
             tokio::select! {
                 biased;
                 output = &mut future => return Some(output),
-                closed = self.local() => if closed {
+                closed = self.process_caller_event() => if closed {
                     return None;
                 },
             }
@@ -398,15 +411,15 @@ impl Driver {
     }
 
     /// Handles one event between the caller and the state; true when `close_timeout` is over. Cancel-safe.
-    async fn local(&mut self) -> bool {
+    async fn process_caller_event(&mut self) -> bool {
         let deadline = self.closing.as_ref().map(|closing| closing.deadline);
-        let waiting = !self.state.inbox.is_empty();
+        let has_entries = !self.state.inbox.is_empty();
         let caller = &mut self.caller;
         tokio::select! {
             // The channel closes when the client is dropped, which also ends the task.
-            Some(command) = caller.commands.recv() => self.command(*command),
-            Ok(()) = caller.wanted.changed() => {}
-            Ok(()) = async { caller.entries.reserve().await.map(drop) }, if waiting => {
+            Some(command) = caller.commands.recv() => self.handle_command(*command),
+            Ok(()) = caller.requested_acks.changed() => {}
+            Ok(()) = async { caller.entries.reserve().await.map(drop) }, if has_entries => {
                 // There is room, and this task is the only sender.
                 if let Some(incoming) = self.state.inbox.pop() {
                     let sent = self.caller.entries.try_send(Box::new(incoming));
@@ -419,23 +432,25 @@ impl Driver {
         false
     }
 
-    fn command(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
             Command::Send(message, reply, permit) => {
                 self.state.pipeline.push(message, reply, permit);
             }
-            Command::Read(from, up_to, reply, permit) => {
-                self.state.reads.push(from, up_to, reply, permit);
-                self.state.reads.rewind(&self.caller.wanted.borrow().rewind);
+            Command::MarkRead(from, up_to, reply, permit) => {
+                self.state.read_marks.push(from, up_to, reply, permit);
+                self.state
+                    .read_marks
+                    .rewind(&self.caller.requested_acks.borrow().rewind);
             }
-            Command::WaitStatus(response, status, reply, permit) => {
-                self.state.ticks.wait(response, status, reply, permit);
+            Command::WaitStatus(result, status, reply, permit) => {
+                self.state.receipts.wait(result, status, reply, permit);
             }
             Command::WaitAcked(cursor, reply, permit) => {
-                let cursor = self.caller.wanted.borrow().rewind.map(cursor);
-                self.state.acks.wait(cursor, reply, permit);
+                let cursor = self.caller.requested_acks.borrow().rewind.map(cursor);
+                self.state.acks.add_waiter(cursor, reply, permit);
             }
-            Command::Signal(signal) => self.state.signals.push(signal),
+            Command::Ephemeral(ephemeral) => self.state.ephemeral.push(ephemeral),
             Command::Close(reply) => {
                 let deadline = Instant::now() + self.options.close_timeout;
                 self.closing
@@ -451,8 +466,8 @@ impl Driver {
 }
 
 /// Ends the client's stream and lets the last frames leave.
-async fn farewell(mut connection: Connection) {
+async fn close_gracefully(mut connection: Connection) {
     drop(connection.outbound);
     let drain = async { while let Ok(Some(_)) = connection.inbound.try_next().await {} };
-    let _ = timeout(FAREWELL, drain).await;
+    let _ = timeout(FLUSH_TIMEOUT, drain).await;
 }

@@ -5,48 +5,48 @@ use std::collections::VecDeque;
 use roost_api::v1::{EphemeralEvent, Presence, ephemeral_event};
 
 /// Signals that wait to be sent. Beyond it, the oldest is dropped.
-const WAITING_MAX: usize = 16;
+const QUEUED_MAX: usize = 16;
 
 #[derive(Debug, Default)]
-pub(crate) struct Signals {
-    waiting: VecDeque<EphemeralEvent>,
+pub(crate) struct EphemeralQueue {
+    queued: VecDeque<EphemeralEvent>,
     presence: Presence,
     /// What the server knows in this session.
-    told: Presence,
+    sent_presence: Presence,
 }
 
-impl Signals {
-    pub(crate) fn push(&mut self, signal: EphemeralEvent) {
-        match signal.event {
-            Some(ephemeral_event::Event::Presence(presence)) if signal.to.is_empty() => {
+impl EphemeralQueue {
+    pub(crate) fn push(&mut self, event: EphemeralEvent) {
+        match event.event {
+            Some(ephemeral_event::Event::Presence(presence)) if event.to.is_empty() => {
                 self.presence = presence;
             }
             _ => {
-                if self.waiting.len() == WAITING_MAX {
-                    self.waiting.pop_front();
+                if self.queued.len() == QUEUED_MAX {
+                    self.queued.pop_front();
                 }
-                self.waiting.push_back(signal);
+                self.queued.push_back(event);
             }
         }
     }
 
     /// The next session is told of the presence again. Other signals are too old by then.
-    pub(crate) fn disconnected(&mut self) {
-        self.waiting.clear();
-        self.told = Presence::default();
+    pub(crate) fn on_disconnected(&mut self) {
+        self.queued.clear();
+        self.sent_presence = Presence::default();
     }
 
     pub(crate) fn has_next(&self) -> bool {
-        self.presence != self.told || !self.waiting.is_empty()
+        self.presence != self.sent_presence || !self.queued.is_empty()
     }
 
     pub(crate) fn next(&mut self) -> Option<EphemeralEvent> {
-        if self.presence == self.told {
-            return self.waiting.pop_front();
+        if self.presence == self.sent_presence {
+            return self.queued.pop_front();
         }
-        self.told = self.presence.clone();
+        self.sent_presence = self.presence.clone();
         Some(EphemeralEvent {
-            event: Some(ephemeral_event::Event::Presence(self.told.clone())),
+            event: Some(ephemeral_event::Event::Presence(self.sent_presence.clone())),
             ..EphemeralEvent::default()
         })
     }
@@ -56,31 +56,31 @@ impl Signals {
 mod tests {
     use super::*;
 
-    fn of(signal: ephemeral_event::Event) -> EphemeralEvent {
+    fn wrap(event: ephemeral_event::Event) -> EphemeralEvent {
         EphemeralEvent {
-            event: Some(signal),
+            event: Some(event),
             ..EphemeralEvent::default()
         }
     }
 
     #[test]
-    fn each_session_is_told_of_the_presence_once() {
-        let mut signals = Signals::default();
-        let online = of(ephemeral_event::Event::Presence(Presence {
+    fn sends_presence_once_per_session() {
+        let mut queue = EphemeralQueue::default();
+        let online = wrap(ephemeral_event::Event::Presence(Presence {
             online: true,
             ..Presence::default()
         }));
-        let typing = of(ephemeral_event::Event::Typing(true));
-        signals.push(typing.clone());
-        signals.push(online.clone());
-        assert_eq!(signals.next(), Some(online.clone()));
-        signals.disconnected();
-        assert!(signals.has_next());
-        assert_eq!(signals.next(), Some(online));
-        assert_eq!(signals.next(), None);
-        assert!(!signals.has_next());
+        let typing = wrap(ephemeral_event::Event::Typing(true));
+        queue.push(typing.clone());
+        queue.push(online.clone());
+        assert_eq!(queue.next(), Some(online.clone()));
+        queue.on_disconnected();
+        assert!(queue.has_next());
+        assert_eq!(queue.next(), Some(online));
+        assert_eq!(queue.next(), None);
+        assert!(!queue.has_next());
 
-        signals.push(typing.clone());
-        assert_eq!(signals.next(), Some(typing));
+        queue.push(typing.clone());
+        assert_eq!(queue.next(), Some(typing));
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use roost_api::v1::{self, Code};
 
-use crate::servers::Unusable;
-use crate::tls::NoAuthorities;
+use crate::servers::ServerListError;
+use crate::tls::CaLoadError;
 
 /// A server's rejection of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl std::error::Error for ServerError {}
 
 impl ServerError {
     /// A rejection that this library makes itself.
-    pub fn of(code: Code, message: impl Into<String>) -> Self {
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self {
             code,
             message: message.into(),
@@ -79,7 +79,7 @@ pub enum Error {
     Displaced,
     /// The server ended the session for a reason that a retry cannot remove.
     #[error("the server ended the session: {0}")]
-    Ended(ServerError),
+    SessionTerminated(ServerError),
     /// The server rejected the operation.
     #[error("{0}")]
     Rejected(#[from] ServerError),
@@ -94,14 +94,14 @@ pub enum Error {
     Closed,
 }
 
-impl From<Unusable> for Error {
-    fn from(error: Unusable) -> Self {
+impl From<ServerListError> for Error {
+    fn from(error: ServerListError) -> Self {
         Self::Invalid(error.to_string())
     }
 }
 
-impl From<NoAuthorities> for Error {
-    fn from(error: NoAuthorities) -> Self {
+impl From<CaLoadError> for Error {
+    fn from(error: CaLoadError) -> Self {
         Self::Invalid(error.to_string())
     }
 }
@@ -115,7 +115,7 @@ impl Error {
             Self::Rejected(rejection) => rejection.retryable,
             Self::Unauthenticated(_)
             | Self::Displaced
-            | Self::Ended(_)
+            | Self::SessionTerminated(_)
             | Self::Invalid(_)
             | Self::Closed => false,
         }
@@ -123,7 +123,7 @@ impl Error {
 }
 
 /// Describes a gRPC status that carries no Roost error.
-pub(crate) fn foreign(server: &str, status: &tonic::Status) -> String {
+pub(crate) fn describe_grpc_status(server: &str, status: &tonic::Status) -> String {
     match status.code() {
         tonic::Code::Unimplemented => {
             format!("{server} does not serve this call: is this another port of the node?")
@@ -144,7 +144,7 @@ pub enum ConnectionState {
 impl fmt::Display for ConnectionState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Disconnected(why) => write!(f, "no session: {why}"),
+            Self::Disconnected(reason) => write!(f, "no session: {reason}"),
             Self::Rejected(rejection) => write!(f, "{rejection}"),
         }
     }

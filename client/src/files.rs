@@ -21,31 +21,31 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::transport::Channel;
 
 use crate::accounts::AccountClient;
-use crate::display_names::clean_name;
+use crate::display_names::sanitize_display_name;
 use crate::error::{Error, ServerError};
-use crate::rpc::CallError;
-use crate::servers::Servers;
+use crate::rpc::RpcError;
+use crate::servers::ServerList;
 use crate::thumbnail;
 
 /// Bytes of an upload in one request.
-const PIECE_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
 /// Time limit for the answer to a request, with its piece of the upload.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A download that brings nothing for this long continues at another server.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Attempts in a row without any progress.
 const FAILURES_MAX: u32 = 10;
-const PAUSE: Duration = Duration::from_millis(700);
+const RETRY_DELAY: Duration = Duration::from_millis(700);
 /// Digits of an id.
 const ID_DIGITS: usize = 32;
 /// Letters of a name.
-const NAME_LETTERS_MAX: usize = 60;
+const NAME_CHARS_MAX: usize = 60;
 
 /// Why an attempt failed.
-enum Failed {
+enum AttemptError {
     /// Another server may do it.
-    Later(String),
-    Never(Error),
+    Retryable(String),
+    Fatal(Error),
 }
 
 impl AccountClient {
@@ -61,80 +61,85 @@ impl AccountClient {
         to: &str,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<File, Error> {
-        let unreadable = |error| Error::Invalid(format!("cannot read {}: {error}", path.display()));
-        let (size, digest) = measure(path).await.map_err(unreadable)?;
+        let read_failed =
+            |error| Error::Invalid(format!("cannot read {}: {error}", path.display()));
+        let (size, digest) = hash_file(path).await.map_err(read_failed)?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let name = short(&clean_name(&name));
-        let kind = thumbnail::media_type(path);
-        let mut preview = thumbnail::of(path).await;
-        if preview.jpeg.is_empty() && (kind.starts_with("image/") || kind.starts_with("video/")) {
-            preview.jpeg = thumbnail::placeholder(&digest);
+        let name = truncate_name(&sanitize_display_name(&name));
+        let mime_type = thumbnail::media_type(path);
+        let mut thumb = thumbnail::generate(path).await;
+        if thumb.jpeg.is_empty()
+            && (mime_type.starts_with("image/") || mime_type.starts_with("video/"))
+        {
+            thumb.jpeg = thumbnail::placeholder(&digest);
         }
         let mut file = File {
             name,
-            r#type: kind.to_owned(),
+            r#type: mime_type.to_owned(),
             size,
             digest: digest.into(),
-            thumbnail: preview.jpeg.into(),
-            width: preview.width,
-            height: preview.height,
+            thumbnail: thumb.jpeg.into(),
+            width: thumb.width,
+            height: thumb.height,
             ..File::default()
         };
-        let digits: String = file
+        let hex_digest: String = file
             .digest
             .iter()
             .map(|byte| format!("{byte:02x}"))
             .collect();
-        let about = [
+        let metadata = [
             ("filetype", &file.r#type[..]),
             ("to", to),
-            ("sha256", &digits),
+            ("sha256", &hex_digest),
         ];
-        let about = about.map(|(name, value)| format!("{name} {}", STANDARD.encode(value)));
-        let begin = |request: Builder| {
+        let metadata = metadata.map(|(name, value)| format!("{name} {}", STANDARD.encode(value)));
+        let create = |request: Builder| {
             let request = request.method(Method::POST).uri("/media");
             let request = request.header("upload-length", size);
-            request.header("upload-metadata", about.join(","))
+            request.header("upload-metadata", metadata.join(","))
         };
-        let mut source = tokio::fs::File::open(path).await.map_err(unreadable)?;
-        let (mut place, mut stored) = (String::new(), 0);
-        let (mut attempts, mut servers) = (Attempts::default(), self.calls.servers());
-        while place.is_empty() || stored < size {
+        let mut source = tokio::fs::File::open(path).await.map_err(read_failed)?;
+        let (mut url_path, mut stored) = (String::new(), 0);
+        let (mut retries, mut servers) = (RetryState::default(), self.calls.servers());
+        while url_path.is_empty() || stored < size {
             let attempt = async {
-                let mut channel = self.channel(&mut servers).await?;
-                if place.is_empty() {
-                    let begun = self.ask(&mut channel, begin, Bytes::new()).await?;
-                    let location = begun.headers().get(header::LOCATION);
-                    let location = location.and_then(|place| place.to_str().ok());
-                    place = location
-                        .ok_or_else(|| later("no place for the file"))?
+                let mut channel = self.open_channel(&mut servers).await?;
+                if url_path.is_empty() {
+                    let created = self
+                        .send_request(&mut channel, create, Bytes::new())
+                        .await?;
+                    let location = created.headers().get(header::LOCATION);
+                    let location = location.and_then(|url_path| url_path.to_str().ok());
+                    url_path = location
+                        .ok_or_else(|| retryable("no place for the file"))?
                         .to_owned();
                 }
-                let look = |request: Builder| request.method(Method::HEAD).uri(&place);
-                let response = self.ask(&mut channel, look, Bytes::new()).await?;
-                let before = std::mem::replace(&mut stored, offset(&response)?);
-                if stored > before {
-                    attempts.progress();
+                let head = |request: Builder| request.method(Method::HEAD).uri(&url_path);
+                let response = self.send_request(&mut channel, head, Bytes::new()).await?;
+                let previous = std::mem::replace(&mut stored, parse_offset(&response)?);
+                if stored > previous {
+                    retries.reset();
                 }
                 while stored < size {
-                    let piece = piece(&mut source, stored, size).await;
-                    let piece = piece.map_err(|error| Failed::Never(unreadable(error)))?;
+                    let chunk = read_chunk(&mut source, stored, size).await;
+                    let chunk = chunk.map_err(|error| AttemptError::Fatal(read_failed(error)))?;
                     let patch = |request: Builder| {
-                        let request = request.method(Method::PATCH).uri(&place);
+                        let request = request.method(Method::PATCH).uri(&url_path);
                         let request = request.header("upload-offset", stored);
                         request.header(header::CONTENT_TYPE, "application/offset+octet-stream")
                     };
-                    let response = self.ask(&mut channel, patch, piece).await?;
-                    stored = offset(&response)?;
-                    attempts.progress();
+                    let response = self.send_request(&mut channel, patch, chunk).await?;
+                    stored = parse_offset(&response)?;
+                    retries.reset();
                     progress(stored, size);
                 }
                 Ok(())
             };
             let result = attempt.await;
-            attempts.judge(result).await?;
+            retries.handle_result(result).await?;
         }
-        file.id = place.rsplit('/').next().unwrap_or_default().to_owned();
+        file.id = url_path.rsplit('/').next().unwrap_or_default().to_owned();
         Ok(file)
     }
 
@@ -151,20 +156,20 @@ impl AccountClient {
         directory: &Path,
         progress: impl FnMut(u64, u64),
     ) -> Result<PathBuf, Error> {
-        check_id(file)?;
-        let part = directory.join(format!(".{}.part", safe(&file.id)));
-        if let Err(error) = self.download_to(&part, from, file, progress).await {
+        validate_id(file)?;
+        let partial_path = directory.join(format!(".{}.part", safe_file_name(&file.id)));
+        if let Err(error) = self.download_to(&partial_path, from, file, progress).await {
             // If there is none, the directory cannot be written, and the error says so.
-            let _ = tokio::fs::remove_file(&part).await;
+            let _ = tokio::fs::remove_file(&partial_path).await;
             return Err(error);
         }
-        let path = free_path(directory, &safe(&file.name)).await;
-        let renamed = tokio::fs::rename(&part, &path).await;
-        renamed.map_err(|error| unwritable(&path, &error))?;
+        let path = unique_path(directory, &safe_file_name(&file.name)).await;
+        let renamed = tokio::fs::rename(&partial_path, &path).await;
+        renamed.map_err(|error| write_error(&path, &error))?;
         if cfg!(unix) {
             // The servers may have no copy after this. Elsewhere directories cannot be synced.
             let synced = async { tokio::fs::File::open(directory).await?.sync_all().await };
-            synced.await.map_err(|error| unwritable(&path, &error))?;
+            synced.await.map_err(|error| write_error(&path, &error))?;
         }
         if let Err(error) = self.release(from, file).await {
             // It expires.
@@ -179,109 +184,117 @@ impl AccountClient {
     /// # Errors
     /// [`Error::Rejected`] if the message names no file. When no server answers.
     pub async fn release(&self, from: &str, file: &File) -> Result<(), Error> {
-        check_id(file)?;
-        let place = format!("/media/{from}/{}/release", file.id);
-        let (mut attempts, mut servers) = (Attempts::default(), self.calls.servers());
+        validate_id(file)?;
+        let url_path = format!("/media/{from}/{}/release", file.id);
+        let (mut retries, mut servers) = (RetryState::default(), self.calls.servers());
         loop {
             let attempt = async {
-                let mut channel = self.channel(&mut servers).await?;
-                let post = |request: Builder| request.method(Method::POST).uri(&place);
-                self.ask(&mut channel, post, Bytes::new()).await.map(drop)
+                let mut channel = self.open_channel(&mut servers).await?;
+                let post = |request: Builder| request.method(Method::POST).uri(&url_path);
+                self.send_request(&mut channel, post, Bytes::new())
+                    .await
+                    .map(drop)
             };
             match attempt.await {
                 // It is deleted already.
                 Ok(())
-                | Err(Failed::Never(Error::Rejected(ServerError {
+                | Err(AttemptError::Fatal(Error::Rejected(ServerError {
                     code: Code::NotFound,
                     ..
                 }))) => return Ok(()),
-                failed => attempts.judge(failed).await?,
+                failed => retries.handle_result(failed).await?,
             }
         }
     }
 
     async fn download_to(
         &self,
-        part: &Path,
+        partial_path: &Path,
         from: &str,
         file: &File,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<(), Error> {
-        let unwritable = |error| unwritable(part, &error);
+        let write_failed = |error| write_error(partial_path, &error);
         let mut target = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
-            .open(part)
+            .open(partial_path)
             .await
-            .map_err(unwritable)?;
-        let place = format!("/media/{from}/{}", file.id);
-        let (mut here, mut digest) = (0, Context::new(&SHA256));
-        let (mut attempts, mut servers) = (Attempts::default(), self.calls.servers());
-        while here < file.size {
+            .map_err(write_failed)?;
+        let url_path = format!("/media/{from}/{}", file.id);
+        let (mut received, mut digest) = (0, Context::new(&SHA256));
+        let (mut retries, mut servers) = (RetryState::default(), self.calls.servers());
+        while received < file.size {
             let attempt = async {
-                let mut channel = self.channel(&mut servers).await?;
+                let mut channel = self.open_channel(&mut servers).await?;
                 let get = |request: Builder| {
-                    let request = request.method(Method::GET).uri(&place);
-                    request.header(header::RANGE, format!("bytes={here}-"))
+                    let request = request.method(Method::GET).uri(&url_path);
+                    request.header(header::RANGE, format!("bytes={received}-"))
                 };
-                let mut body = self.ask(&mut channel, get, Bytes::new()).await?.into_body();
-                while here < file.size {
-                    let frame = timeout(SILENCE_MAX, body.frame()).await;
-                    let frame = frame.map_err(|_| later("the server has stopped to send"))?;
-                    let frame = frame.ok_or_else(|| later("the server has ended too early"))?;
-                    let frame = frame.map_err(|error| Failed::Later(error.to_string()))?;
+                let mut body = self
+                    .send_request(&mut channel, get, Bytes::new())
+                    .await?
+                    .into_body();
+                while received < file.size {
+                    let frame = timeout(READ_TIMEOUT, body.frame()).await;
+                    let frame = frame.map_err(|_| retryable("the server has stopped to send"))?;
+                    let frame = frame.ok_or_else(|| retryable("the server has ended too early"))?;
+                    let frame =
+                        frame.map_err(|error| AttemptError::Retryable(error.to_string()))?;
                     let Ok(bytes) = frame.into_data() else {
                         continue;
                     };
                     target
                         .write_all(&bytes)
                         .await
-                        .map_err(|error| Failed::Never(unwritable(error)))?;
+                        .map_err(|error| AttemptError::Fatal(write_failed(error)))?;
                     digest.update(&bytes);
-                    here += bytes.len() as u64;
-                    attempts.progress();
-                    progress(here, file.size);
+                    received += bytes.len() as u64;
+                    retries.reset();
+                    progress(received, file.size);
                 }
                 Ok(())
             };
             let result = attempt.await;
-            attempts.judge(result).await?;
+            retries.handle_result(result).await?;
         }
         // Only a flush tells whether the last bytes were written.
-        target.flush().await.map_err(unwritable)?;
-        target.sync_all().await.map_err(unwritable)?;
+        target.flush().await.map_err(write_failed)?;
+        target.sync_all().await.map_err(write_failed)?;
         if digest.finish().as_ref() != file.digest {
-            let why = "the file is not the one that the message is about";
-            return Err(ServerError::of(Code::Invalid, why).into());
+            let reason = "the file is not the one that the message is about";
+            return Err(ServerError::new(Code::Invalid, reason).into());
         }
         Ok(())
     }
 
-    async fn channel(&self, servers: &mut Servers) -> Result<Channel, Failed> {
+    async fn open_channel(&self, servers: &mut ServerList) -> Result<Channel, AttemptError> {
         let channel = self.calls.connect(servers).await;
         channel.map_err(|error| match error {
-            CallError::Rejected(rejection) => Failed::Later(rejection.message),
-            error @ CallError::Invalid(_) => Failed::Never(error.into()),
+            RpcError::Rejected(rejection) => AttemptError::Retryable(rejection.message),
+            error @ RpcError::Invalid(_) => AttemptError::Fatal(error.into()),
         })
     }
 
     /// Sends a request. Answers other than success are failures.
-    async fn ask(
+    async fn send_request(
         &self,
         channel: &mut Channel,
         request: impl FnOnce(Builder) -> Builder,
         body: Bytes,
-    ) -> Result<Response<Body>, Failed> {
+    ) -> Result<Response<Body>, AttemptError> {
         let request = request(Request::builder()).header("tus-resumable", "1.0.0");
-        let request = match self.calls.header() {
+        let request = match self.calls.authorization_header() {
             Some(value) => request.header(header::AUTHORIZATION, value),
             None => request,
         };
         let request = request.body(Body::new(Full::new(body)));
-        let request = request.map_err(|error| Failed::Never(Error::Invalid(error.to_string())))?;
-        let unreachable = |error: &dyn std::error::Error| Failed::Later(error.to_string());
-        let answering = async {
+        let request =
+            request.map_err(|error| AttemptError::Fatal(Error::Invalid(error.to_string())))?;
+        let unreachable =
+            |error: &dyn std::error::Error| AttemptError::Retryable(error.to_string());
+        let exchange = async {
             let ready = std::future::poll_fn(|context| channel.poll_ready(context));
             ready.await.map_err(|error| unreachable(&error))?;
             channel
@@ -289,8 +302,8 @@ impl AccountClient {
                 .await
                 .map_err(|error| unreachable(&error))
         };
-        let response = timeout(ANSWER_WITHIN, answering).await;
-        let response = response.map_err(|_| later("the server does not answer"))??;
+        let response = timeout(RESPONSE_TIMEOUT, exchange).await;
+        let response = response.map_err(|_| retryable("the server does not answer"))??;
         let status = response.status();
         let code = match status {
             status if status.is_success() => return Ok(response),
@@ -311,37 +324,39 @@ impl AccountClient {
             .ok()
             .and_then(|text| serde_json::from_slice(&text).ok());
         let text: serde_json::Value = text.unwrap_or_default();
-        let why = text["message"].as_str().unwrap_or_default();
+        let reason = text["message"].as_str().unwrap_or_default();
         Err(match code {
-            Some(code) => Failed::Never(CallError::Rejected(ServerError::of(code, why)).into()),
-            None => Failed::Later(format!("the server answers {status}: {why}")),
+            Some(code) => {
+                AttemptError::Fatal(RpcError::Rejected(ServerError::new(code, reason)).into())
+            }
+            None => AttemptError::Retryable(format!("the server answers {status}: {reason}")),
         })
     }
 }
 
 /// Counts the attempts without progress.
 #[derive(Default)]
-struct Attempts {
+struct RetryState {
     failures: u32,
 }
 
-impl Attempts {
-    fn progress(&mut self) {
+impl RetryState {
+    fn reset(&mut self) {
         self.failures = 0;
     }
 
     /// Pauses after a failure that may pass.
-    async fn judge(&mut self, result: Result<(), Failed>) -> Result<(), Error> {
+    async fn handle_result(&mut self, result: Result<(), AttemptError>) -> Result<(), Error> {
         match result {
             Ok(()) => Ok(()),
-            Err(Failed::Never(error)) => Err(error),
-            Err(Failed::Later(why)) if self.failures == FAILURES_MAX => {
-                Err(Error::Unreachable(why))
+            Err(AttemptError::Fatal(error)) => Err(error),
+            Err(AttemptError::Retryable(reason)) if self.failures == FAILURES_MAX => {
+                Err(Error::Unreachable(reason))
             }
-            Err(Failed::Later(why)) => {
-                tracing::debug!(why, "a file is continued");
+            Err(AttemptError::Retryable(reason)) => {
+                tracing::debug!(reason, "a file is continued");
                 self.failures += 1;
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 Ok(())
             }
         }
@@ -349,37 +364,37 @@ impl Attempts {
 }
 
 /// The sender of a message chooses the id, and it becomes a part of URLs.
-fn check_id(file: &File) -> Result<(), Error> {
+fn validate_id(file: &File) -> Result<(), Error> {
     let is_id = file.id.len() == ID_DIGITS && file.id.bytes().all(|it| it.is_ascii_hexdigit());
-    let rejected = || ServerError::of(Code::Invalid, "the message names no file").into();
+    let rejected = || ServerError::new(Code::Invalid, "the message names no file").into();
     is_id.then_some(()).ok_or_else(rejected)
 }
 
-fn unwritable(path: &Path, error: &std::io::Error) -> Error {
+fn write_error(path: &Path, error: &std::io::Error) -> Error {
     Error::Invalid(format!("cannot write {}: {error}", path.display()))
 }
 
-fn later(why: &str) -> Failed {
-    Failed::Later(why.to_owned())
+fn retryable(reason: &str) -> AttemptError {
+    AttemptError::Retryable(reason.to_owned())
 }
 
-fn offset(response: &Response<Body>) -> Result<u64, Failed> {
+fn parse_offset(response: &Response<Body>) -> Result<u64, AttemptError> {
     let offset = response.headers().get("upload-offset");
     let offset = offset.and_then(|offset| offset.to_str().ok()?.parse().ok());
-    offset.ok_or_else(|| later("the server does not say how much it has"))
+    offset.ok_or_else(|| retryable("the server does not say how much it has"))
 }
 
 /// The next bytes of an upload.
-async fn piece(source: &mut tokio::fs::File, from: u64, size: u64) -> std::io::Result<Bytes> {
-    let left = usize::try_from(size - from).unwrap_or(PIECE_BYTES);
-    let mut piece = vec![0; left.min(PIECE_BYTES)];
+async fn read_chunk(source: &mut tokio::fs::File, from: u64, size: u64) -> std::io::Result<Bytes> {
+    let remaining = usize::try_from(size - from).unwrap_or(CHUNK_BYTES);
+    let mut chunk = vec![0; remaining.min(CHUNK_BYTES)];
     source.seek(SeekFrom::Start(from)).await?;
-    source.read_exact(&mut piece).await?;
-    Ok(piece.into())
+    source.read_exact(&mut chunk).await?;
+    Ok(chunk.into())
 }
 
 /// The size and SHA-256 of a file.
-async fn measure(path: &Path) -> std::io::Result<(u64, Vec<u8>)> {
+async fn hash_file(path: &Path) -> std::io::Result<(u64, Vec<u8>)> {
     let mut file = tokio::fs::File::open(path).await?;
     let (mut size, mut digest) = (0, Context::new(&SHA256));
     let mut bytes = vec![0; 256 << 10];
@@ -394,25 +409,25 @@ async fn measure(path: &Path) -> std::io::Result<(u64, Vec<u8>)> {
 }
 
 /// The end of a long name, because it says what the file is.
-fn short(name: &str) -> String {
-    let surplus = name.chars().count().saturating_sub(NAME_LETTERS_MAX);
-    name.chars().skip(surplus).collect()
+fn truncate_name(name: &str) -> String {
+    let excess = name.chars().count().saturating_sub(NAME_CHARS_MAX);
+    name.chars().skip(excess).collect()
 }
 
 /// A name that stays within its directory and shows nothing false.
-fn safe(name: &str) -> String {
+fn safe_file_name(name: &str) -> String {
     let last = name.rsplit(['/', '\\']).next().unwrap_or_default();
-    let kept = short(&clean_name(last));
-    match kept.trim_matches(['.', ' ']) {
+    let cleaned = truncate_name(&sanitize_display_name(last));
+    match cleaned.trim_matches(['.', ' ']) {
         "" => "file".to_owned(),
-        kept => kept.to_owned(),
+        cleaned => cleaned.to_owned(),
     }
 }
 
 /// The first free path for this name, with a number if it is taken.
-async fn free_path(directory: &Path, name: &str) -> PathBuf {
-    let (stem, ending) = match name.rsplit_once('.') {
-        Some((stem, ending)) => (stem, format!(".{ending}")),
+async fn unique_path(directory: &Path, name: &str) -> PathBuf {
+    let (stem, extension) = match name.rsplit_once('.') {
+        Some((stem, extension)) => (stem, format!(".{extension}")),
         None => (name, String::new()),
     };
     let mut path = directory.join(name);
@@ -420,7 +435,7 @@ async fn free_path(directory: &Path, name: &str) -> PathBuf {
         if !tokio::fs::try_exists(&path).await.unwrap_or_default() {
             break;
         }
-        path = directory.join(format!("{stem} ({number}){ending}"));
+        path = directory.join(format!("{stem} ({number}){extension}"));
     }
     path
 }
@@ -430,7 +445,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_no_path() {
+    fn safe_file_name_strips_paths_and_hidden_characters() {
         for (name, expected) in [
             ("beach.jpg", "beach.jpg"),
             ("../../.bashrc", "bashrc"),
@@ -440,7 +455,7 @@ mod tests {
             ("photo_\u{202e}gpj.exe", "photo_gpj.exe"),
             ("/", "file"),
         ] {
-            assert_eq!(safe(name), expected);
+            assert_eq!(safe_file_name(name), expected);
         }
     }
 }

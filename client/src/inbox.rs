@@ -28,7 +28,7 @@ impl Rewind {
     pub(crate) fn has_discarded(&self, cursor: Cursor) -> bool {
         let is_in_run = |last: &u64| {
             last.checked_sub(cursor.seq)
-                .is_some_and(|by| by < LOST_RANGE_MIN)
+                .is_some_and(|distance| distance < LOST_RANGE_MIN)
         };
         cursor > self.to && self.discarded.iter().any(is_in_run)
     }
@@ -50,8 +50,8 @@ pub(crate) struct Inbox {
     /// The last seq before each jump, newest first.
     before_jumps: VecDeque<u64>,
     /// Received, but not yet passed to the caller.
-    waiting: VecDeque<Incoming>,
-    waiting_max: usize,
+    buffered: VecDeque<Incoming>,
+    buffered_max: usize,
 }
 
 impl Inbox {
@@ -60,13 +60,13 @@ impl Inbox {
         Self {
             received: from,
             before_jumps: before_jumps.iter().copied().take(JUMPS_MAX).collect(),
-            waiting: VecDeque::new(),
-            waiting_max: window.saturating_add(SLACK_ENTRIES).saturating_mul(2),
+            buffered: VecDeque::new(),
+            buffered_max: window.saturating_add(SLACK_ENTRIES).saturating_mul(2),
         }
     }
 
     /// Starts at the device's cursor as the server knows it, if nothing was received before.
-    pub(crate) fn begin(&mut self, cursor: Option<Cursor>) {
+    pub(crate) fn init_cursor(&mut self, cursor: Option<Cursor>) {
         self.received = self.received.or(cursor);
     }
 
@@ -85,7 +85,7 @@ impl Inbox {
     pub(crate) fn rewind(&mut self, to: Cursor, stored: Option<Cursor>) -> Rewind {
         let discarded = self.received_seqs();
         // A later restore may bring the discarded entries back.
-        self.note_jump(stored);
+        self.record_jump(stored);
         self.received = Some(to);
         Rewind { to, discarded }
     }
@@ -94,38 +94,38 @@ impl Inbox {
     ///
     /// # Errors
     /// When the server sends more than the window allows.
-    pub(crate) fn take(&mut self, frame: v1::Entries) -> Result<(), &'static str> {
+    pub(crate) fn handle_entries(&mut self, frame: v1::Entries) -> Result<(), &'static str> {
         let incarnation = frame.incarnation;
         let own = frame.own;
         let mut skipped = frame.skipped.into_iter().peekable();
         for entry in frame.entries {
             while let Some(range) = skipped.next_if(|range| range.first < entry.seq) {
-                self.skip(incarnation, range, own.contains(&range));
+                self.push_skipped(incarnation, range, own.contains(&range));
             }
-            self.entry(incarnation, entry);
+            self.push_entry(incarnation, entry);
         }
         for range in skipped {
-            self.skip(incarnation, range, own.contains(&range));
+            self.push_skipped(incarnation, range, own.contains(&range));
         }
-        if self.waiting.len() > self.waiting_max {
+        if self.buffered.len() > self.buffered_max {
             return Err("the server sent more entries than the window allows");
         }
         Ok(())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.buffered.is_empty()
     }
 
     pub(crate) fn pop(&mut self) -> Option<Incoming> {
-        self.waiting.pop_front()
+        self.buffered.pop_front()
     }
 
-    fn entry(&mut self, incarnation: u64, entry: v1::Entry) {
+    fn push_entry(&mut self, incarnation: u64, entry: v1::Entry) {
         if !self.is_new(incarnation, entry.seq) {
             return;
         }
-        self.note_missing(incarnation, entry.seq);
+        self.record_missing(incarnation, entry.seq);
         let entry = Delivery {
             incarnation,
             seq: entry.seq,
@@ -138,13 +138,13 @@ impl Inbox {
         });
     }
 
-    fn skip(&mut self, incarnation: u64, range: v1::Range, own: bool) {
+    fn push_skipped(&mut self, incarnation: u64, range: v1::Range, own: bool) {
         let v1::Range { first, last } = range;
         if !self.is_new(incarnation, last) || first > last {
             return;
         }
-        self.note_missing(incarnation, first);
-        let first = first.max(self.next(incarnation).unwrap_or(first));
+        self.record_missing(incarnation, first);
+        let first = first.max(self.next_seq(incarnation).unwrap_or(first));
         self.push(Incoming::Skipped {
             incarnation,
             first,
@@ -159,14 +159,14 @@ impl Inbox {
     }
 
     /// The next expected number; unknown in a new incarnation.
-    fn next(&self, incarnation: u64) -> Option<u64> {
+    fn next_seq(&self, incarnation: u64) -> Option<u64> {
         self.received
             .filter(|received| received.incarnation == incarnation)
             .map(|received| received.seq + 1)
     }
 
-    fn note_missing(&mut self, incarnation: u64, seq: u64) {
-        if let Some(first) = self.next(incarnation)
+    fn record_missing(&mut self, incarnation: u64, seq: u64) {
+        if let Some(first) = self.next_seq(incarnation)
             && first < seq
         {
             self.push(Incoming::Missing {
@@ -179,15 +179,15 @@ impl Inbox {
 
     fn push(&mut self, incoming: Incoming) {
         let cursor = incoming.cursor();
-        self.note_jump(
+        self.record_jump(
             self.received
                 .filter(|last| cursor.seq.abs_diff(last.seq) >= LOST_RANGE_MIN),
         );
         self.received = Some(cursor);
-        self.waiting.push_back(incoming);
+        self.buffered.push_back(incoming);
     }
 
-    fn note_jump(&mut self, from: Option<Cursor>) {
+    fn record_jump(&mut self, from: Option<Cursor>) {
         if let Some(from) = from {
             self.before_jumps.push_front(from.seq);
             self.before_jumps.truncate(JUMPS_MAX);
@@ -222,9 +222,9 @@ mod tests {
 
     /// E.g. `"3 c4 s5-6 o7-7 m8-8"`: entry 3, 4 a copy, 5 to 6 skipped, 7 sent by this device, 8 missing.
     fn drain(inbox: &mut Inbox) -> String {
-        let mut words = Vec::new();
+        let mut labels = Vec::new();
         while let Some(incoming) = inbox.pop() {
-            words.push(match incoming {
+            labels.push(match incoming {
                 Incoming::Delivery(delivery) => delivery.seq.to_string(),
                 Incoming::Copy(copy) => format!("c{}", copy.seq),
                 Incoming::Notice(notice) => format!("n{}", notice.seq),
@@ -238,10 +238,10 @@ mod tests {
                 Incoming::Missing { first, last, .. } => format!("m{first}-{last}"),
             });
         }
-        words.join(" ")
+        labels.join(" ")
     }
 
-    fn at(incarnation: u64, seq: u64) -> Cursor {
+    fn cursor_at(incarnation: u64, seq: u64) -> Cursor {
         Cursor { incarnation, seq }
     }
 
@@ -250,27 +250,29 @@ mod tests {
     }
 
     #[test]
-    fn repeated_entries_are_dropped() {
-        let mut inbox = inbox(at(1, 2));
+    fn drops_duplicate_entries() {
+        let mut inbox = inbox(cursor_at(1, 2));
         for seqs in [&[1, 2, 3][..], &[2, 3, 4], &[3, 4]] {
-            inbox.take(frame(1, seqs, &[])).expect("within the window");
+            inbox
+                .handle_entries(frame(1, seqs, &[]))
+                .expect("within the window");
         }
         assert_eq!(drain(&mut inbox), "3 4");
     }
 
     #[test]
-    fn skipped_ranges_stand_where_they_belong_and_are_clipped() {
-        let mut inbox = inbox(at(1, 2));
+    fn orders_and_clips_skipped_ranges() {
+        let mut inbox = inbox(cursor_at(1, 2));
         inbox
-            .take(frame(1, &[5, 8], &[(1, 4), (6, 7), (9, 9)]))
+            .handle_entries(frame(1, &[5, 8], &[(1, 4), (6, 7), (9, 9)]))
             .expect("within the window");
         assert_eq!(drain(&mut inbox), "s3-4 5 s6-7 8 s9-9");
     }
 
     /// Copies and notices must not look like messages to the user, and own messages not like lost ones.
     #[test]
-    fn copies_notices_and_own_messages_are_told_apart() {
-        let mut inbox = inbox(at(1, 2));
+    fn distinguishes_copies_notices_and_own_messages() {
+        let mut inbox = inbox(cursor_at(1, 2));
         let mut frame = frame(1, &[4, 5, 6], &[(3, 3), (7, 7)]);
         frame.own = vec![v1::Range { first: 3, last: 3 }];
         let envelopes = [
@@ -287,50 +289,58 @@ mod tests {
         for (entry, envelope) in frame.entries.iter_mut().zip(envelopes) {
             entry.envelope = Some(envelope);
         }
-        inbox.take(frame).expect("within the window");
+        inbox.handle_entries(frame).expect("within the window");
         assert_eq!(drain(&mut inbox), "o3-3 4 c5 n6 s7-7");
     }
 
     #[test]
-    fn an_unexplained_gap_is_told() {
-        let mut inbox = inbox(at(1, 2));
-        inbox.take(frame(1, &[5], &[])).expect("within the window");
+    fn reports_unexplained_gap() {
+        let mut inbox = inbox(cursor_at(1, 2));
+        inbox
+            .handle_entries(frame(1, &[5], &[]))
+            .expect("within the window");
         assert_eq!(drain(&mut inbox), "m3-4 5");
     }
 
     #[test]
-    fn a_new_incarnation_counts_anew_and_an_old_one_is_dropped() {
-        let mut inbox = inbox(at(1, 200));
-        inbox.take(frame(2, &[7], &[])).expect("within the window");
-        inbox.take(frame(1, &[201], &[])).expect("dropped");
-        inbox.take(frame(2, &[8], &[])).expect("within the window");
+    fn new_incarnation_restarts_seqs_and_drops_old_entries() {
+        let mut inbox = inbox(cursor_at(1, 200));
+        inbox
+            .handle_entries(frame(2, &[7], &[]))
+            .expect("within the window");
+        inbox
+            .handle_entries(frame(1, &[201], &[]))
+            .expect("dropped");
+        inbox
+            .handle_entries(frame(2, &[8], &[]))
+            .expect("within the window");
         assert_eq!(drain(&mut inbox), "7 8");
     }
 
     #[test]
-    fn after_a_rewind_lower_seqs_are_new_and_discarded_cursors_acknowledge_none_of_them() {
+    fn rewind_accepts_lower_seqs_and_remaps_discarded_cursors() {
         let (first, second) = (1 << 41, 1 << 38);
-        let mut inbox = inbox(at(1, 2));
-        let take = |inbox: &mut Inbox, seqs: &[u64], leap| {
+        let mut inbox = inbox(cursor_at(1, 2));
+        let receive = |inbox: &mut Inbox, seqs: &[u64], jump| {
             inbox
-                .take(frame(1, seqs, &[(4, leap)]))
+                .handle_entries(frame(1, seqs, &[(4, jump)]))
                 .expect("within the window");
         };
-        take(&mut inbox, &[3, first + 1], first);
+        receive(&mut inbox, &[3, first + 1], first);
         assert_eq!(inbox.received_seqs(), [first + 1, 3]);
         drain(&mut inbox);
 
-        let rewind = inbox.rewind(at(1, 3), Some(at(1, 2)));
-        take(&mut inbox, &[3, second + 1], second);
+        let rewind = inbox.rewind(cursor_at(1, 3), Some(cursor_at(1, 2)));
+        receive(&mut inbox, &[3, second + 1], second);
         assert_eq!(drain(&mut inbox), format!("s4-{second} {}", second + 1));
-        let mapped = [2, first, first + 1, second + 1].map(|seq| rewind.map(at(1, seq)).seq);
+        let mapped = [2, first, first + 1, second + 1].map(|seq| rewind.map(cursor_at(1, seq)).seq);
         assert_eq!(mapped, [2, 3, 3, second + 1]);
     }
 
     #[test]
-    fn more_than_the_window_is_an_error() {
-        let mut inbox = inbox(at(1, 0));
+    fn rejects_window_overflow() {
+        let mut inbox = inbox(cursor_at(1, 0));
         let seqs: Vec<u64> = (1..=1000).collect();
-        assert!(inbox.take(frame(1, &seqs, &[])).is_err());
+        assert!(inbox.handle_entries(frame(1, &seqs, &[])).is_err());
     }
 }

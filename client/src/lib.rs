@@ -53,23 +53,23 @@ mod window;
 pub use accounts::{AccountClient, Accounts, SentPin};
 pub use client::{Client, SendHandle};
 pub use credentials::{Credentials, CredentialsError, NewDevice};
-pub use display_names::clean_name;
+pub use display_names::sanitize_display_name;
 pub use error::{ConnectionState, Error, ServerError};
 pub use message::{
-    Accepted, Answer, Cursor, Delivery, Event, Incoming, LOST_RANGE_MIN, Receipt, Source, file_of,
-    notice_text, role_text, text_of,
+    AcceptedMessage, Cursor, Delivery, Event, Incoming, LOST_RANGE_MIN, MessageSource, Receipt,
+    SendResult, message_file, message_text, notice_text, role_name,
 };
 pub use options::{AttachOptions, Options, SendOptions};
 pub use roost_api::v1::{
     Code, Contact, Envelope, EphemeralEvent, File, Kind, Presence, Reference, Relation, Status,
     Subscription, ephemeral_event,
 };
-pub use streams::{Entries, Events, Lagged, Receipts, Signals};
+pub use streams::{Entries, EphemeralEvents, Events, Lagged, Receipts};
 pub use tls::Trust;
 
 /// The wire protocol itself, for programs that do without this library's guarantees, such as load generators.
 pub mod wire {
     pub use roost_api::{accounts, v1};
 
-    pub use crate::tls::provider;
+    pub use crate::tls::crypto_provider;
 }

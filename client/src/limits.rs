@@ -10,9 +10,9 @@ use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 const SWEEP_MIN: usize = 64;
 
 #[derive(Debug)]
-pub(crate) struct Bound {
-    all: Arc<Semaphore>,
-    standing: Arc<Semaphore>,
+pub(crate) struct PendingLimiter {
+    total: Arc<Semaphore>,
+    stalled: Arc<Semaphore>,
     conversation_max: usize,
     conversations: Mutex<Conversations>,
 }
@@ -20,67 +20,70 @@ pub(crate) struct Bound {
 #[derive(Debug)]
 struct Conversations {
     /// Each semaphore lives while the conversation holds a permit or waits for one.
-    room: HashMap<Box<str>, Weak<Semaphore>>,
+    shares: HashMap<Box<str>, Weak<Semaphore>>,
     sweep_at: usize,
 }
 
 /// Room for one item. Dropping the permit gives the room back.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    room: OwnedSemaphorePermit,
-    standing: Arc<Semaphore>,
+    slot: OwnedSemaphorePermit,
+    stalled: Arc<Semaphore>,
     _share: OwnedSemaphorePermit,
 }
 
 impl Permit {
     /// Called when the conversation stalls. Moves the permit to the limit for stalled conversations, if that has room.
-    pub(crate) fn stand_aside(&mut self) {
-        if let Ok(aside) = Arc::clone(&self.standing).try_acquire_owned() {
-            self.room = aside;
+    pub(crate) fn mark_stalled(&mut self) {
+        if let Ok(slot) = Arc::clone(&self.stalled).try_acquire_owned() {
+            self.slot = slot;
         }
     }
 }
 
-impl Bound {
+impl PendingLimiter {
     /// `standing_max` is the limit for stalled conversations, in addition to `max`.
-    pub(crate) fn new(max: usize, conversation_max: usize, standing_max: usize) -> Self {
+    pub(crate) fn new(max: usize, conversation_max: usize, stalled_max: usize) -> Self {
         let max = max.min(Semaphore::MAX_PERMITS);
-        let standing_max = standing_max.min(Semaphore::MAX_PERMITS);
+        let stalled_max = stalled_max.min(Semaphore::MAX_PERMITS);
         Self {
-            all: Arc::new(Semaphore::new(max)),
-            standing: Arc::new(Semaphore::new(standing_max)),
+            total: Arc::new(Semaphore::new(max)),
+            stalled: Arc::new(Semaphore::new(stalled_max)),
             conversation_max: conversation_max.min(max),
             conversations: Mutex::new(Conversations {
-                room: HashMap::new(),
+                shares: HashMap::new(),
                 sweep_at: SWEEP_MIN,
             }),
         }
     }
 
     /// Waits for room, first in the conversation's own share: a caller that waits there takes no room from other conversations.
-    pub(crate) async fn room(&self, conversation: &str) -> Result<Permit, AcquireError> {
-        let share = self.share(conversation).acquire_owned().await?;
-        let room = Arc::clone(&self.all).acquire_owned().await?;
+    pub(crate) async fn acquire(&self, conversation: &str) -> Result<Permit, AcquireError> {
+        let share = self
+            .conversation_semaphore(conversation)
+            .acquire_owned()
+            .await?;
+        let slot = Arc::clone(&self.total).acquire_owned().await?;
         Ok(Permit {
-            room,
-            standing: Arc::clone(&self.standing),
+            slot,
+            stalled: Arc::clone(&self.stalled),
             _share: share,
         })
     }
 
-    fn share(&self, conversation: &str) -> Arc<Semaphore> {
+    fn conversation_semaphore(&self, conversation: &str) -> Arc<Semaphore> {
         let mut conversations = self
             .conversations
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let known = conversations.room.get(conversation);
-        if let Some(share) = known.and_then(Weak::upgrade) {
+        let existing = conversations.shares.get(conversation);
+        if let Some(share) = existing.and_then(Weak::upgrade) {
             return share;
         }
         conversations.sweep();
         let share = Arc::new(Semaphore::new(self.conversation_max));
         let weak = Arc::downgrade(&share);
-        conversations.room.insert(conversation.into(), weak);
+        conversations.shares.insert(conversation.into(), weak);
         share
     }
 }
@@ -88,9 +91,9 @@ impl Bound {
 impl Conversations {
     /// Removes finished conversations whenever the number has doubled since the last time.
     fn sweep(&mut self) {
-        if self.room.len() >= self.sweep_at {
-            self.room.retain(|_, share| share.strong_count() > 0);
-            self.sweep_at = SWEEP_MIN.max(2 * self.room.len());
+        if self.shares.len() >= self.sweep_at {
+            self.shares.retain(|_, share| share.strong_count() > 0);
+            self.sweep_at = SWEEP_MIN.max(2 * self.shares.len());
         }
     }
 }
@@ -101,59 +104,64 @@ mod tests {
 
     use super::*;
 
-    fn now(bound: &Bound, conversation: &str) -> Option<Permit> {
-        bound
-            .room(conversation)
+    fn try_acquire(limiter: &PendingLimiter, conversation: &str) -> Option<Permit> {
+        limiter
+            .acquire(conversation)
             .now_or_never()
             .map(|permit| permit.expect("never closed"))
     }
 
     /// A conversation that has used up its share waits; other conversations do not. Room that is given back can be used again.
     #[test]
-    fn a_share_leaves_room_for_others() {
-        let bound = Bound::new(5, 2, 0);
-        let first = now(&bound, "bob");
-        let second = now(&bound, "bob");
+    fn full_conversation_does_not_block_others() {
+        let limiter = PendingLimiter::new(5, 2, 0);
+        let first = try_acquire(&limiter, "bob");
+        let second = try_acquire(&limiter, "bob");
         assert!(first.is_some() && second.is_some());
-        assert!(now(&bound, "bob").is_none(), "its share is taken");
-        let others: Vec<_> = ["carol", "dave", "erin"].map(|to| now(&bound, to)).into();
+        assert!(try_acquire(&limiter, "bob").is_none(), "its share is taken");
+        let others: Vec<_> = ["carol", "dave", "erin"]
+            .map(|to| try_acquire(&limiter, to))
+            .into();
         assert!(others.iter().all(Option::is_some));
-        assert!(now(&bound, "frank").is_none(), "five in all");
+        assert!(try_acquire(&limiter, "frank").is_none(), "five in all");
         drop(first);
-        assert!(now(&bound, "bob").is_some());
+        assert!(try_acquire(&limiter, "bob").is_some());
     }
 
     /// Stalled conversations leave their room to others, until the limit for stalled conversations is reached.
     #[test]
-    fn stalled_conversations_have_a_bound_of_their_own() {
-        let bound = Bound::new(2, 2, 3);
-        let mut standing = Vec::new();
+    fn stalled_conversations_have_separate_limit() {
+        let limiter = PendingLimiter::new(2, 2, 3);
+        let mut stalled = Vec::new();
         for to in ["bob", "carol", "dave"] {
-            let mut permit = now(&bound, to).expect("room");
-            permit.stand_aside();
-            permit.stand_aside();
-            standing.push(permit);
+            let mut permit = try_acquire(&limiter, to).expect("room");
+            permit.mark_stalled();
+            permit.mark_stalled();
+            stalled.push(permit);
         }
-        let mut erin = now(&bound, "erin").expect("room");
-        erin.stand_aside();
-        let frank = now(&bound, "frank");
+        let mut erin = try_acquire(&limiter, "erin").expect("room");
+        erin.mark_stalled();
+        let frank = try_acquire(&limiter, "frank");
         assert!(frank.is_some());
-        assert!(now(&bound, "grace").is_none(), "Erin found no room aside");
-        standing.pop();
-        erin.stand_aside();
-        assert!(now(&bound, "grace").is_some());
+        assert!(
+            try_acquire(&limiter, "grace").is_none(),
+            "Erin found no room aside"
+        );
+        stalled.pop();
+        erin.mark_stalled();
+        assert!(try_acquire(&limiter, "grace").is_some());
     }
 
     #[test]
-    fn conversations_that_are_over_are_forgotten() {
-        let bound = Bound::new(10, 2, 0);
-        let kept = now(&bound, "kept");
+    fn sweeps_idle_conversations() {
+        let limiter = PendingLimiter::new(10, 2, 0);
+        let kept = try_acquire(&limiter, "kept");
         for number in 0..10 * SWEEP_MIN {
-            assert!(now(&bound, &number.to_string()).is_some());
+            assert!(try_acquire(&limiter, &number.to_string()).is_some());
         }
-        let conversations = bound.conversations.lock().expect("not poisoned");
-        assert!(conversations.room.len() <= SWEEP_MIN);
-        assert!(conversations.room.contains_key("kept"));
+        let conversations = limiter.conversations.lock().expect("not poisoned");
+        assert!(conversations.shares.len() <= SWEEP_MIN);
+        assert!(conversations.shares.contains_key("kept"));
         drop((conversations, kept));
     }
 }

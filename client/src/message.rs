@@ -50,7 +50,7 @@ impl From<Cursor> for v1::Cursor {
 
 /// The final answer to one send: accepted (or a later status), or rejected permanently.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct SendResult {
     /// The message's id.
     pub id: String,
     /// Its recipient.
@@ -58,14 +58,14 @@ pub struct Answer {
     /// `Accepted` or a later status, `Expired`, or `Rejected`.
     pub status: Status,
     /// The entry's place in the recipient's queue, if it was accepted.
-    pub place: Option<Cursor>,
+    pub message_ref: Option<Cursor>,
     /// Why it was rejected.
     pub error: Option<ServerError>,
     /// The watch during which the message was last sent; 0 for none.
     pub(crate) watch: u64,
 }
 
-impl Answer {
+impl SendResult {
     /// Whether the message is or was in the recipient's queue.
     #[must_use]
     pub fn is_accepted(&self) -> bool {
@@ -85,31 +85,31 @@ impl Answer {
 /// An accepted message, for a caller that stores it and asks for its status in a later run:
 /// [`Client::wait_status`](crate::Client::wait_status) takes it as an [`Answer`].
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Accepted {
+pub struct AcceptedMessage {
     id: String,
     to: String,
     place: Cursor,
 }
 
-impl Answer {
+impl SendResult {
     /// What must be stored to ask for the message's status later. `None` if it was not accepted.
     #[must_use]
-    pub fn accepted(&self) -> Option<Accepted> {
-        Some(Accepted {
+    pub fn accepted_message(&self) -> Option<AcceptedMessage> {
+        Some(AcceptedMessage {
             id: self.id.clone(),
             to: self.to.clone(),
-            place: self.place?,
+            place: self.message_ref?,
         })
     }
 }
 
-impl From<Accepted> for Answer {
-    fn from(known: Accepted) -> Self {
+impl From<AcceptedMessage> for SendResult {
+    fn from(accepted: AcceptedMessage) -> Self {
         Self {
-            id: known.id,
-            to: known.to,
+            id: accepted.id,
+            to: accepted.to,
             status: Status::Accepted,
-            place: Some(known.place),
+            message_ref: Some(accepted.place),
             error: None,
             watch: 0,
         }
@@ -184,13 +184,13 @@ pub struct Delivery {
 
 /// Where messages come from: a user, or a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct MessageSource {
     pub(crate) from: String,
     /// With a group: the place of the last message.
-    pub(crate) place: Option<Cursor>,
+    pub(crate) message_ref: Option<Cursor>,
 }
 
-impl Source {
+impl MessageSource {
     /// The user or the group.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -198,24 +198,24 @@ impl Source {
     }
 }
 
-impl From<&str> for Source {
+impl From<&str> for MessageSource {
     /// This user.
     fn from(user: &str) -> Self {
         user.to_owned().into()
     }
 }
 
-impl From<String> for Source {
+impl From<String> for MessageSource {
     /// This user.
     fn from(user: String) -> Self {
         Self {
             from: user,
-            place: None,
+            message_ref: None,
         }
     }
 }
 
-impl From<&v1::Envelope> for Source {
+impl From<&v1::Envelope> for MessageSource {
     /// The sender of this message, or the group that it was sent to.
     fn from(envelope: &v1::Envelope) -> Self {
         if envelope.group.is_empty() {
@@ -223,7 +223,7 @@ impl From<&v1::Envelope> for Source {
         } else {
             Self {
                 from: envelope.group.clone(),
-                place: envelope.message_ref.map(Cursor::from),
+                message_ref: envelope.message_ref.map(Cursor::from),
             }
         }
     }
@@ -242,15 +242,15 @@ impl Delivery {
 
 /// A message's text for people. `None` if it has none: it is data, or a notice.
 #[must_use]
-pub fn text_of(envelope: &v1::Envelope) -> Option<Cow<'_, str>> {
+pub fn message_text(envelope: &v1::Envelope) -> Option<Cow<'_, str>> {
     match envelope.kind() {
         Kind::Text | Kind::Unspecified => std::str::from_utf8(&envelope.body).ok().map(Cow::from),
-        Kind::Stanza | Kind::File => Some(Cow::from(match file_of(envelope) {
+        Kind::Stanza | Kind::File => Some(Cow::from(match message_file(envelope) {
             Some(file) => {
-                let shown = format!("{} ({})", file.name, size_text(file.size));
+                let summary = format!("{} ({})", file.name, format_size(file.size));
                 match &file.caption[..] {
-                    "" => shown,
-                    text => format!("{shown}: {text}"),
+                    "" => summary,
+                    text => format!("{summary}: {text}"),
                 }
             }
             None => v1::Stanza::decode(envelope.body.clone()).ok()?.text,
@@ -261,7 +261,7 @@ pub fn text_of(envelope: &v1::Envelope) -> Option<Cow<'_, str>> {
 
 /// The file that a message is about, also if it comes from an XMPP client. `None` if there is none.
 #[must_use]
-pub fn file_of(envelope: &v1::Envelope) -> Option<v1::File> {
+pub fn message_file(envelope: &v1::Envelope) -> Option<v1::File> {
     let body = envelope.body.clone();
     match envelope.kind() {
         Kind::File => v1::File::decode(body).ok(),
@@ -271,7 +271,7 @@ pub fn file_of(envelope: &v1::Envelope) -> Option<v1::File> {
 }
 
 /// A number of bytes for people.
-fn size_text(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
         10_000..10_000_000 => format!("{} kB", bytes / 1_000),
@@ -282,45 +282,48 @@ fn size_text(bytes: u64) -> String {
 /// News about the user's account, as a text for people.
 #[must_use]
 pub fn notice_text(envelope: &v1::Envelope) -> String {
-    use v1::notice::Notice as About;
-    let shown = |device: &v1::DeviceNotice| format!("{} ({})", device.device, device.name);
+    use v1::notice::Notice as NoticeKind;
+    let format_device = |device: &v1::DeviceNotice| format!("{} ({})", device.device, device.name);
     match v1::Notice::decode(envelope.body.clone()).map(|notice| notice.notice) {
-        Ok(Some(About::DeviceAdded(device))) => {
-            format!("device {} was added to your account", shown(&device))
+        Ok(Some(NoticeKind::DeviceAdded(device))) => {
+            format!(
+                "device {} was added to your account",
+                format_device(&device)
+            )
         }
-        Ok(Some(About::DeviceRemoved(device))) => {
-            let why = if device.was_idle {
+        Ok(Some(NoticeKind::DeviceRemoved(device))) => {
+            let reason = if device.was_idle {
                 ", because it was not connected for a long time"
             } else {
                 ""
             };
             format!(
-                "device {} was removed from your account{why}",
-                shown(&device)
+                "device {} was removed from your account{reason}",
+                format_device(&device)
             )
         }
-        Ok(Some(About::ContactChanged(changed))) => contact_text(&changed),
-        Ok(Some(About::BlockChanged(changed))) => {
+        Ok(Some(NoticeKind::ContactChanged(changed))) => format_contact_notice(&changed),
+        Ok(Some(NoticeKind::BlockChanged(changed))) => {
             if changed.blocked {
                 format!("{} is blocked", changed.user)
             } else {
                 format!("{} is no longer blocked", changed.user)
             }
         }
-        Ok(Some(About::GroupChanged(changed))) => group_text(&changed),
-        Ok(Some(About::LockChanged(changed))) => lock_text(&changed),
-        Ok(Some(About::Read(read))) => {
+        Ok(Some(NoticeKind::GroupChanged(changed))) => format_group_notice(&changed),
+        Ok(Some(NoticeKind::LockChanged(changed))) => format_lock_notice(&changed),
+        Ok(Some(NoticeKind::Read(read))) => {
             let device = envelope.device;
             format!(
                 "your device {device} has read the messages of {}",
                 read.from
             )
         }
-        Ok(Some(About::Undelivered(it))) => {
-            let (members, group) = (it.members.join(", "), &it.group);
+        Ok(Some(NoticeKind::Undelivered(undelivered))) => {
+            let (members, group) = (undelivered.members.join(", "), &undelivered.group);
             format!(
                 "message {} to {group} does not reach {members}: their queues are full",
-                it.id
+                undelivered.id
             )
         }
         Ok(None) | Err(_) => {
@@ -329,39 +332,42 @@ pub fn notice_text(envelope: &v1::Envelope) -> String {
     }
 }
 
-fn lock_text(changed: &v1::LockNotice) -> String {
-    let by = match changed.device {
+fn format_lock_notice(changed: &v1::LockNotice) -> String {
+    let actor = match changed.device {
         0 => "an administrator".to_owned(),
         device => format!("device {device} ({})", changed.name),
     };
     if changed.is_set {
         format!(
-            "{by} has set a registration lock: soon your number can be registered only with its code. If this was not you, \
+            "{actor} has set a registration lock: soon your number can be registered only with its code. If this was not you, \
              remove the device and the lock now, or register your number again"
         )
     } else {
-        format!("{by} has removed the registration lock")
+        format!("{actor} has removed the registration lock")
     }
 }
 
-fn group_text(changed: &v1::GroupNotice) -> String {
+fn format_group_notice(changed: &v1::GroupNotice) -> String {
     let v1::GroupNotice {
-        group, name, by, ..
+        group,
+        name,
+        by: actor,
+        ..
     } = changed;
-    let mut text = format!("{by} has changed the group {name} ({group})");
-    for (word, users) in [("added", &changed.added), ("removed", &changed.removed)] {
+    let mut text = format!("{actor} has changed the group {name} ({group})");
+    for (label, users) in [("added", &changed.added), ("removed", &changed.removed)] {
         if !users.is_empty() {
-            text += &format!(", {word}: {}", users.join(", "));
+            text += &format!(", {label}: {}", users.join(", "));
         }
     }
     let roles = changed.roles.iter();
-    let roles = roles.map(|it| format!(", {} is now {}", it.user, role_text(it.role())));
+    let roles = roles.map(|it| format!(", {} is now {}", it.user, role_name(it.role())));
     text + &roles.collect::<String>()
 }
 
 /// A role in a group, as a word for people.
 #[must_use]
-pub fn role_text(role: v1::GroupRole) -> &'static str {
+pub fn role_name(role: v1::GroupRole) -> &'static str {
     match role {
         v1::GroupRole::Owner => "owner",
         v1::GroupRole::Admin => "administrator",
@@ -369,7 +375,7 @@ pub fn role_text(role: v1::GroupRole) -> &'static str {
     }
 }
 
-fn contact_text(changed: &v1::ContactNotice) -> String {
+fn format_contact_notice(changed: &v1::ContactNotice) -> String {
     let user = changed.contact.as_ref().map_or("", |contact| &contact.user);
     match changed.action() {
         v1::Subscription::Subscribe => format!("{user} asks to see when you are online"),
@@ -396,7 +402,7 @@ pub struct Receipt {
     /// Every accepted message up to this seq, except those reported expired before.
     pub up_to_seq: u64,
     /// Instead of `up_to_seq`: exactly these ranges, both ends included.
-    pub exactly: Vec<(u64, u64)>,
+    pub ranges: Vec<(u64, u64)>,
     /// With `up_to_seq`: messages in these ranges were lost by the server. They have expired, unless they were delivered before.
     pub lost: Vec<(u64, u64)>,
 }
@@ -409,7 +415,7 @@ impl From<v1::Receipt> for Receipt {
             status: receipt.status(),
             incarnation: receipt.incarnation,
             up_to_seq: receipt.up_to_seq,
-            exactly: pairs(&receipt.ranges),
+            ranges: pairs(&receipt.ranges),
             lost: pairs(&receipt.lost),
             peer: receipt.peer,
         }
@@ -443,7 +449,7 @@ pub enum Event {
     /// The server rejected the client's cursor. Reading continues at the server's cursor.
     CursorReset,
     /// The client has ended.
-    Ended(crate::Error),
+    Terminated(crate::Error),
 }
 
 /// A message for the pipeline.
@@ -455,8 +461,8 @@ pub(crate) struct Outgoing {
     pub(crate) body: Bytes,
     pub(crate) ttl_ms: u64,
     pub(crate) urgent: bool,
-    pub(crate) about: Option<Box<v1::Reference>>,
-    pub(crate) made: Moment,
+    pub(crate) relates_to: Option<Box<v1::Reference>>,
+    pub(crate) created_at: Moment,
     /// Given by the caller; otherwise `made` on the server's clock.
     pub(crate) sent_at_ms: Option<u64>,
 }

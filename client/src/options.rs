@@ -29,28 +29,28 @@ pub struct Options {
     /// Receive receipts as they arrive. Displaces no other session and moves no cursor.
     pub watch: bool,
     /// Name and version of the software, for the operator.
-    pub software: String,
+    pub user_agent: String,
     /// Maximum number of unanswered messages. Beyond it [`send`](crate::Client::send) waits.
     pub pending_max: usize,
     /// The same for messages to one recipient, so that a stalled conversation leaves room for the others.
     pub conversation_pending_max: usize,
     /// Maximum number of messages in stalled conversations, in which the server has rejected a message for now. They do
     /// not count in `pending_max`; messages beyond this limit do.
-    pub standing_max: usize,
+    pub stalled_max: usize,
     /// Maximum number of messages whose status callers wait for. Beyond it [`wait_status`](crate::Client::wait_status)
     /// first waits for room.
-    pub open_max: usize,
+    pub status_waits_max: usize,
     /// The same for messages to one recipient.
-    pub conversation_open_max: usize,
+    pub conversation_status_waits_max: usize,
     /// Time-out for a connection, including its greeting.
     pub connect_timeout: Duration,
     /// The client sends a ping when the server was silent for this long.
-    pub ping_after: Duration,
+    pub ping_interval: Duration,
     /// The client gives up a connection when nothing arrived for this long, or when the machine slept for this long.
     /// Must be longer than `ping_after`.
-    pub silence_max: Duration,
+    pub idle_timeout: Duration,
     /// The client reconnects when messages are in flight and no answer arrived for this long.
-    pub answer_timeout: Duration,
+    pub response_timeout: Duration,
     /// The pause after the first failure. It doubles with each failure, with jitter, up to `backoff_max`.
     pub backoff_min: Duration,
     /// The longest pause.
@@ -69,16 +69,16 @@ impl Options {
             attach: None,
             seqs_before_jumps: Vec::new(),
             watch: false,
-            software: concat!("roost-client/", env!("CARGO_PKG_VERSION")).to_owned(),
+            user_agent: concat!("roost-client/", env!("CARGO_PKG_VERSION")).to_owned(),
             pending_max: 1024,
             conversation_pending_max: 256,
-            standing_max: 4096,
-            open_max: 16_384,
-            conversation_open_max: 4096,
+            stalled_max: 4096,
+            status_waits_max: 16_384,
+            conversation_status_waits_max: 4096,
             connect_timeout: Duration::from_secs(3),
-            ping_after: Duration::from_secs(2),
-            silence_max: Duration::from_secs(5),
-            answer_timeout: Duration::from_secs(30),
+            ping_interval: Duration::from_secs(2),
+            idle_timeout: Duration::from_secs(5),
+            response_timeout: Duration::from_secs(30),
             backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(3),
             close_timeout: Duration::from_secs(5),
@@ -87,7 +87,7 @@ impl Options {
 
     /// Trusts only the certificate authorities in this PEM file.
     #[must_use]
-    pub fn ca(self, file: impl Into<PathBuf>) -> Self {
+    pub fn ca_file(self, file: impl Into<PathBuf>) -> Self {
         Self {
             trust: Trust::File(file.into()),
             ..self
@@ -112,24 +112,24 @@ impl Options {
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        let wrong = |what: &str| Err(Error::Invalid(what.to_owned()));
-        let bounds = [
+    pub(crate) fn validate(&self) -> Result<(), Error> {
+        let invalid = |reason: &str| Err(Error::Invalid(reason.to_owned()));
+        let limits = [
             self.pending_max,
             self.conversation_pending_max,
-            self.open_max,
-            self.conversation_open_max,
+            self.status_waits_max,
+            self.conversation_status_waits_max,
         ];
-        if bounds.contains(&0) {
-            return wrong(
+        if limits.contains(&0) {
+            return invalid(
                 "pending_max, open_max and their shares for one conversation must be at least 1",
             );
         }
-        if self.silence_max <= self.ping_after {
-            return wrong("silence_max must be longer than ping_after");
+        if self.idle_timeout <= self.ping_interval {
+            return invalid("silence_max must be longer than ping_after");
         }
         if self.backoff_min.is_zero() || self.backoff_max < self.backoff_min {
-            return wrong("backoff_min must be positive, and backoff_max at least as long");
+            return invalid("backoff_min must be positive, and backoff_max at least as long");
         }
         Ok(())
     }
@@ -168,7 +168,7 @@ pub struct SendOptions {
     /// For a call: wakes the recipient's devices at once, also if they were woken before. Set a short `ttl`, too.
     pub urgent: bool,
     /// The earlier message that this one answers, reacts to, edits or deletes.
-    pub about: Option<Reference>,
+    pub relates_to: Option<Reference>,
     /// When the id was made, in milliseconds since the Unix epoch. For callers that keep ids across restarts: the
     /// server rejects an id that is too old to be remembered, instead of accepting the message twice. `None`: now.
     pub sent_at_ms: Option<u64>,
@@ -181,7 +181,7 @@ impl Default for SendOptions {
             kind: Kind::Text,
             ttl: None,
             urgent: false,
-            about: None,
+            relates_to: None,
             sent_at_ms: None,
         }
     }

@@ -10,11 +10,13 @@ use tokio::time::Instant;
 
 use crate::backoff::Backoff;
 use crate::clock::ServerClock;
-use crate::conversation::{Conversation, Reply, Taken, draw_chain, too_large};
+use crate::conversation::{
+    Conversation, Reply, ResponseOutcome, generate_producer_id, too_large_response,
+};
 use crate::error::Error;
 use crate::limits::Permit;
 use crate::message::Outgoing;
-use crate::round_robin::Turns;
+use crate::round_robin::RoundRobin;
 use crate::window::Window;
 
 /// Beyond this number of known conversations the idle ones are forgotten, with their chains.
@@ -23,9 +25,9 @@ const IDLE_CONVERSATIONS_MAX: usize = 4096;
 #[derive(Debug)]
 pub(crate) struct Pipeline {
     conversations: HashMap<Arc<str>, Conversation>,
-    turns: Turns,
+    scheduler: RoundRobin,
     /// The chain of new conversations.
-    chain: u64,
+    producer_id: u64,
     backoff: Backoff,
     pending: usize,
     /// The largest body that the server accepts; known after the first greeting.
@@ -36,8 +38,8 @@ impl Pipeline {
     pub(crate) fn new(backoff: Backoff) -> Self {
         Self {
             conversations: HashMap::new(),
-            turns: Turns::default(),
-            chain: draw_chain(),
+            scheduler: RoundRobin::default(),
+            producer_id: generate_producer_id(),
             backoff,
             pending: 0,
             body_bytes_max: None,
@@ -47,7 +49,7 @@ impl Pipeline {
     /// Sets the largest body that the server accepts. A larger body is rejected here and never sent, because a frame
     /// beyond the server's limit would end the stream with everything else on it. A message that was sent before may
     /// have been accepted under another limit, so only the server can answer it.
-    pub(crate) fn limit_bodies(&mut self, bytes_max: usize) {
+    pub(crate) fn set_body_limit(&mut self, bytes_max: usize) {
         self.body_bytes_max = Some(bytes_max);
         for conversation in self.conversations.values_mut() {
             self.pending -= conversation.reject_unsent_above(bytes_max);
@@ -58,14 +60,14 @@ impl Pipeline {
     /// is not sent twice: both callers get the same answer.
     pub(crate) fn push(&mut self, message: Outgoing, reply: Reply, permit: Permit) {
         let to: Arc<str> = message.to.as_str().into();
-        self.forget_idle();
-        let (chain, backoff) = (self.chain, self.backoff);
+        self.evict_idle();
+        let (producer_id, backoff) = (self.producer_id, self.backoff);
         let conversation = self
             .conversations
             .entry(Arc::clone(&to))
-            .or_insert_with(|| Conversation::new(chain, backoff));
-        if let Some(twin) = conversation.twin(&message.id) {
-            twin.join(reply, permit);
+            .or_insert_with(|| Conversation::new(producer_id, backoff));
+        if let Some(duplicate) = conversation.find_duplicate(&message.id) {
+            duplicate.add_waiter(reply, permit);
             return;
         }
         if self
@@ -73,7 +75,7 @@ impl Pipeline {
             .is_some_and(|max| message.body.len() > max)
         {
             // The message takes no position, so the messages behind it continue.
-            let _ = reply.send(Ok(too_large(message)));
+            let _ = reply.send(Ok(too_large_response(message)));
             return;
         }
         conversation.push(message, reply, permit);
@@ -92,24 +94,24 @@ impl Pipeline {
         if !self.has_next(now, window) {
             return None;
         }
-        let to = self.turns.pop()?;
+        let to = self.scheduler.pop()?;
         let send = self.conversations.get_mut(&to)?.send(&to, clock, watch)?;
-        window.sent(&to);
+        window.record_send(&to);
         self.enqueue(&to);
         Some(send)
     }
 
     /// Whether [`next`](Self::next) would find something.
     pub(crate) fn has_next(&mut self, now: Instant, window: &Window) -> bool {
-        self.wake(now);
+        self.resume_due(now);
         let conversations = &self.conversations;
-        let speaks = |to: &str| conversations.get(to).is_some_and(Conversation::has_next);
-        self.turns.has_next(window, speaks)
+        let can_send = |to: &str| conversations.get(to).is_some_and(Conversation::has_next);
+        self.scheduler.has_next(window, can_send)
     }
 
     /// When the next pause ends, if there is one.
-    pub(crate) fn wakes_at(&self) -> Option<Instant> {
-        self.turns.wakes_at()
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.scheduler.next_deadline()
     }
 
     /// Whether this message waits for its answer on this connection.
@@ -119,37 +121,41 @@ impl Pipeline {
             .is_some_and(|conversation| conversation.is_in_flight(id))
     }
 
-    pub(crate) fn answer(&mut self, response: v1::SendResponse, now: Instant) -> Taken {
-        let Some(to) = self.name(&response.to) else {
-            return Taken::Stray;
+    pub(crate) fn handle_response(
+        &mut self,
+        response: v1::SendResponse,
+        now: Instant,
+    ) -> ResponseOutcome {
+        let Some(to) = self.shared_key(&response.to) else {
+            return ResponseOutcome::Stale;
         };
         let Some(conversation) = self.conversations.get_mut(&to) else {
-            return Taken::Stray;
+            return ResponseOutcome::Stale;
         };
-        let taken = conversation.answer(response, now);
-        if taken == Taken::Settled {
+        let outcome = conversation.handle_response(response, now);
+        if outcome == ResponseOutcome::Settled {
             self.pending -= 1;
         }
-        if let Some(until) = conversation.pause() {
-            self.turns.pause(&to, until.unwrap_or(now));
+        if let Some(until) = conversation.resume_at() {
+            self.scheduler.pause(&to, until.unwrap_or(now));
         }
-        taken
+        outcome
     }
 
     /// The window has room again for this recipient.
     pub(crate) fn resume(&mut self, to: &str) {
-        if let Some(to) = self.name(to) {
+        if let Some(to) = self.shared_key(to) {
             self.enqueue(&to);
         }
     }
 
     /// The connection has ended: everything unanswered is sent again on the next one, in order.
-    pub(crate) fn disconnected(&mut self) {
-        self.turns.clear();
+    pub(crate) fn on_disconnected(&mut self) {
+        self.scheduler.clear();
         for (to, conversation) in &mut self.conversations {
             conversation.rewind();
             if conversation.has_next() {
-                self.turns.enqueue(to);
+                self.scheduler.enqueue(to);
             }
         }
     }
@@ -159,11 +165,11 @@ impl Pipeline {
         for (_, conversation) in self.conversations.drain() {
             conversation.fail(error);
         }
-        self.turns.clear();
+        self.scheduler.clear();
         self.pending = 0;
     }
 
-    fn name(&self, to: &str) -> Option<Arc<str>> {
+    fn shared_key(&self, to: &str) -> Option<Arc<str>> {
         let (to, _) = self.conversations.get_key_value(to)?;
         Some(Arc::clone(to))
     }
@@ -171,13 +177,13 @@ impl Pipeline {
     fn enqueue(&mut self, to: &Arc<str>) {
         let conversation = self.conversations.get(to);
         if conversation.is_some_and(Conversation::has_next) {
-            self.turns.enqueue(to);
+            self.scheduler.enqueue(to);
         }
     }
 
     /// Ends the pauses whose time is over.
-    fn wake(&mut self, now: Instant) {
-        while let Some(to) = self.turns.wake(now) {
+    fn resume_due(&mut self, now: Instant) {
+        while let Some(to) = self.scheduler.pop_due(now) {
             if let Some(conversation) = self.conversations.get_mut(&to) {
                 conversation.rewind();
             }
@@ -187,12 +193,12 @@ impl Pipeline {
 
     /// Forgets idle conversations. A forgotten conversation starts again under another chain, because its positions are
     /// no longer known.
-    fn forget_idle(&mut self) {
+    fn evict_idle(&mut self) {
         if self.conversations.len() < IDLE_CONVERSATIONS_MAX.max(2 * self.pending) {
             return;
         }
         self.conversations
             .retain(|_, conversation| !conversation.is_idle());
-        self.chain = draw_chain();
+        self.producer_id = generate_producer_id();
     }
 }

@@ -10,22 +10,22 @@ use crate::backoff::Backoff;
 use crate::error::{Error, ServerError};
 use crate::inbox::Rewind;
 use crate::limits::Permit;
-use crate::message::{Cursor, Source};
+use crate::message::{Cursor, MessageSource};
 
 pub(crate) type Reply = oneshot::Sender<Result<Cursor, Error>>;
 
 #[derive(Debug)]
-pub(crate) struct Reads {
+pub(crate) struct ReadMarks {
     /// Bounded by the permits of the waiting marks.
     conversations: BTreeMap<String, Conversation>,
     backoff: Backoff,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingMark {
     up_to: Cursor,
     /// As [`Source::place`].
-    place: Option<Cursor>,
+    message_ref: Option<Cursor>,
     reply: Reply,
     _permit: Permit,
 }
@@ -35,35 +35,35 @@ struct Conversation {
     in_flight: Option<Cursor>,
     not_before: Option<Instant>,
     backoff: Backoff,
-    waiting: Vec<Waiting>,
+    pending: Vec<PendingMark>,
 }
 
 impl Conversation {
     /// The furthest waiting mark that may be sent.
-    fn open(&self, committed: Option<Cursor>) -> Option<&Waiting> {
-        let waiting = self.waiting.iter();
-        let open = waiting.filter(|mark| Some(mark.up_to) <= committed);
-        open.max_by_key(|mark| mark.up_to)
+    fn highest_sendable(&self, committed: Option<Cursor>) -> Option<&PendingMark> {
+        let pending = self.pending.iter();
+        let sendable = pending.filter(|mark| Some(mark.up_to) <= committed);
+        sendable.max_by_key(|mark| mark.up_to)
     }
 
     fn has_next(&self, committed: Option<Cursor>, now: Instant) -> bool {
         self.in_flight.is_none()
             && self.not_before.is_none_or(|until| until <= now)
-            && self.open(committed).is_some()
+            && self.highest_sendable(committed).is_some()
     }
 
-    fn settle(&mut self, up_to: Cursor, result: &Result<Cursor, Error>) {
-        for mark in std::mem::take(&mut self.waiting) {
+    fn complete(&mut self, up_to: Cursor, result: &Result<Cursor, Error>) {
+        for mark in std::mem::take(&mut self.pending) {
             if mark.up_to <= up_to {
                 let _ = mark.reply.send(result.clone());
             } else {
-                self.waiting.push(mark);
+                self.pending.push(mark);
             }
         }
     }
 }
 
-impl Reads {
+impl ReadMarks {
     pub(crate) fn new(backoff: Backoff) -> Self {
         Self {
             conversations: BTreeMap::new(),
@@ -71,7 +71,13 @@ impl Reads {
         }
     }
 
-    pub(crate) fn push(&mut self, from: Source, up_to: Cursor, reply: Reply, permit: Permit) {
+    pub(crate) fn push(
+        &mut self,
+        from: MessageSource,
+        up_to: Cursor,
+        reply: Reply,
+        permit: Permit,
+    ) {
         let backoff = self.backoff;
         self.conversations
             .entry(from.from)
@@ -79,12 +85,12 @@ impl Reads {
                 in_flight: None,
                 not_before: None,
                 backoff,
-                waiting: Vec::new(),
+                pending: Vec::new(),
             })
-            .waiting
-            .push(Waiting {
+            .pending
+            .push(PendingMark {
                 up_to,
-                place: from.place,
+                message_ref: from.message_ref,
                 reply,
                 _permit: permit,
             });
@@ -101,45 +107,45 @@ impl Reads {
             .conversations
             .iter_mut()
             .find(|(_, conversation)| conversation.has_next(committed, now))?;
-        let mark = conversation.open(committed)?;
-        let (up_to, place) = (mark.up_to, mark.place);
+        let mark = conversation.highest_sendable(committed)?;
+        let (up_to, message_ref) = (mark.up_to, mark.message_ref);
         conversation.in_flight = Some(up_to);
         Some(v1::ReadMark {
             from: from.clone(),
             up_to: Some(up_to.into()),
-            message_ref: place.map(Into::into),
+            message_ref: message_ref.map(Into::into),
         })
     }
 
-    pub(crate) fn wakes_at(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.conversations
             .values()
             .filter_map(|conversation| conversation.not_before)
             .min()
     }
 
-    pub(crate) fn answer(&mut self, response: v1::ReadResponse, now: Instant) {
+    pub(crate) fn handle_response(&mut self, response: v1::ReadResponse, now: Instant) {
         let Some(conversation) = self.conversations.get_mut(&response.from) else {
             return;
         };
-        let Some(asked) = conversation.in_flight.take() else {
+        let Some(requested) = conversation.in_flight.take() else {
             return;
         };
         match response.error.map(ServerError::from) {
             None => {
                 conversation.not_before = None;
                 conversation.backoff.reset();
-                let up_to = response.up_to.map_or(asked, Cursor::from);
-                conversation.settle(asked, &Ok(up_to));
+                let up_to = response.up_to.map_or(requested, Cursor::from);
+                conversation.complete(requested, &Ok(up_to));
             }
             Some(rejection) if rejection.retryable => {
-                let pause = conversation.backoff.pause();
-                let pause = pause.max(rejection.retry_after.unwrap_or_default());
-                conversation.not_before = Some(now + pause);
+                let delay = conversation.backoff.next_delay();
+                let delay = delay.max(rejection.retry_after.unwrap_or_default());
+                conversation.not_before = Some(now + delay);
             }
-            Some(rejection) => conversation.settle(asked, &Err(Error::Rejected(rejection))),
+            Some(rejection) => conversation.complete(requested, &Err(Error::Rejected(rejection))),
         }
-        if conversation.waiting.is_empty() {
+        if conversation.pending.is_empty() {
             self.conversations.remove(&response.from);
         }
     }
@@ -150,13 +156,13 @@ impl Reads {
             return;
         }
         let conversations = self.conversations.values_mut();
-        let marks = conversations.flat_map(|conversation| &mut conversation.waiting);
+        let marks = conversations.flat_map(|conversation| &mut conversation.pending);
         for mark in marks.filter(|mark| rewind.has_discarded(mark.up_to)) {
-            (mark.up_to, mark.place) = (rewind.to, None);
+            (mark.up_to, mark.message_ref) = (rewind.to, None);
         }
     }
 
-    pub(crate) fn disconnected(&mut self) {
+    pub(crate) fn on_disconnected(&mut self) {
         for conversation in self.conversations.values_mut() {
             conversation.in_flight = None;
             conversation.not_before = None;
@@ -165,7 +171,7 @@ impl Reads {
 
     pub(crate) fn fail(&mut self, error: &Error) {
         for (_, conversation) in std::mem::take(&mut self.conversations) {
-            for mark in conversation.waiting {
+            for mark in conversation.pending {
                 let _ = mark.reply.send(Err(error.clone()));
             }
         }

@@ -15,65 +15,65 @@ use tokio::time::Instant;
 use crate::backoff::Backoff;
 use crate::error::{Error, ServerError};
 use crate::limits::Permit;
-use crate::message::{Answer, Cursor, Receipt};
-use crate::status_queries::Questions;
+use crate::message::{Cursor, Receipt, SendResult};
+use crate::status_queries::StatusQueries;
 use crate::window::Window;
 
 /// Conversations whose receipts are kept. Beyond this number all are forgotten, and the client asks about every open message.
-const MARKS_MAX: usize = 4096;
+const WATERMARKS_MAX: usize = 4096;
 /// Ranges kept per conversation, with the same effect beyond.
 const RANGES_MAX: usize = 1024;
 
-pub(crate) type Reply = oneshot::Sender<Result<Answer, Error>>;
+pub(crate) type Reply = oneshot::Sender<Result<SendResult, Error>>;
 
 #[derive(Debug)]
-pub(crate) struct Ticks {
+pub(crate) struct ReceiptTracker {
     /// Open messages by (recipient, id).
-    open: HashMap<(String, String), Open>,
-    questions: Questions,
+    tracked: HashMap<(String, String), TrackedMessage>,
+    queries: StatusQueries,
     /// The receipts of this watch, by (peer, incarnation).
-    marks: HashMap<(String, u64), Marks>,
+    watermarks: HashMap<(String, u64), Watermarks>,
     /// The number of the last watch. `watching` says whether it still goes on.
     watch: u64,
     watching: bool,
 }
 
 #[derive(Debug)]
-struct Open {
-    answer: Answer,
-    waiting: Vec<(Status, Reply, Permit)>,
+struct TrackedMessage {
+    result: SendResult,
+    waiters: Vec<(Status, Reply, Permit)>,
     /// The status was known at some time in the current watch, so receipts settle it.
     covered: bool,
 }
 
 #[derive(Debug, Default)]
-struct Marks {
+struct Watermarks {
     delivered: u64,
     read: u64,
     /// What was told of exactly these messages.
-    exactly: Vec<((u64, u64), Status)>,
+    ranges: Vec<((u64, u64), Status)>,
 }
 
-impl Marks {
+impl Watermarks {
     fn status(&self, seq: u64) -> Status {
-        let ranges = self.exactly.iter();
-        let told = ranges.filter(|((first, last), _)| (*first..=*last).contains(&seq));
+        let ranges = self.ranges.iter();
+        let reported = ranges.filter(|((first, last), _)| (*first..=*last).contains(&seq));
         // The highest status is the latest.
-        match told.map(|(_, status)| *status).max() {
+        match reported.map(|(_, status)| *status).max() {
             Some(Status::Expired) => Status::Expired,
-            told if seq <= self.read || told == Some(Status::Read) => Status::Read,
-            told if seq <= self.delivered || told.is_some() => Status::Delivered,
+            reported if seq <= self.read || reported == Some(Status::Read) => Status::Read,
+            reported if seq <= self.delivered || reported.is_some() => Status::Delivered,
             _ => Status::Accepted,
         }
     }
 }
 
-impl Ticks {
+impl ReceiptTracker {
     pub(crate) fn new(backoff: Backoff) -> Self {
         Self {
-            open: HashMap::new(),
-            questions: Questions::new(backoff),
-            marks: HashMap::new(),
+            tracked: HashMap::new(),
+            queries: StatusQueries::new(backoff),
+            watermarks: HashMap::new(),
             watch: 0,
             watching: false,
         }
@@ -85,26 +85,35 @@ impl Ticks {
     }
 
     /// Waits until the message has reached `status`, or never will.
-    pub(crate) fn wait(&mut self, response: Answer, status: Status, reply: Reply, permit: Permit) {
-        let key = (response.to.clone(), response.id.clone());
-        let covered = self.watching && response.watch == self.watch;
-        let open = self.open.entry(key.clone()).or_insert_with(|| Open {
-            answer: response.clone(),
-            waiting: Vec::new(),
-            covered: false,
-        });
-        open.covered |= covered;
-        let covered = open.covered;
-        if response.status as i32 > open.answer.status as i32 {
-            open.answer = response;
+    pub(crate) fn wait(
+        &mut self,
+        result: SendResult,
+        status: Status,
+        reply: Reply,
+        permit: Permit,
+    ) {
+        let key = (result.to.clone(), result.id.clone());
+        let covered = self.watching && result.watch == self.watch;
+        let tracked = self
+            .tracked
+            .entry(key.clone())
+            .or_insert_with(|| TrackedMessage {
+                result: result.clone(),
+                waiters: Vec::new(),
+                covered: false,
+            });
+        tracked.covered |= covered;
+        let covered = tracked.covered;
+        if result.status as i32 > tracked.result.status as i32 {
+            tracked.result = result;
         }
-        open.waiting.push((status, reply, permit));
-        let status = marked(&self.marks, open);
-        advance(open, status);
-        if open.waiting.is_empty() {
+        tracked.waiters.push((status, reply, permit));
+        let status = status_from_receipts(&self.watermarks, tracked);
+        advance_status(tracked, status);
+        if tracked.waiters.is_empty() {
             self.remove(&key);
         } else if !covered {
-            self.questions.push(&key.0, &key.1);
+            self.queries.push(&key.0, &key.1);
         }
     }
 
@@ -112,51 +121,51 @@ impl Ticks {
     pub(crate) fn watching(&mut self) {
         self.watch += 1;
         self.watching = true;
-        self.forget_marks();
+        self.reset_watermarks();
     }
 
     /// Receipts were missed or are no longer kept. The same as a new watch.
-    pub(crate) fn missed(&mut self) {
+    pub(crate) fn on_receipts_missed(&mut self) {
         self.watch += 1;
-        self.forget_marks();
+        self.reset_watermarks();
     }
 
-    pub(crate) fn receipt(&mut self, receipt: &Receipt) {
+    pub(crate) fn handle_receipt(&mut self, receipt: &Receipt) {
         let key = (receipt.peer.clone(), receipt.incarnation);
-        if self.marks.len() >= MARKS_MAX && !self.marks.contains_key(&key) {
-            self.missed();
+        if self.watermarks.len() >= WATERMARKS_MAX && !self.watermarks.contains_key(&key) {
+            self.on_receipts_missed();
         }
-        let marks = self.marks.entry(key).or_default();
-        let delivered = marks.delivered.max(marks.read);
+        let watermarks = self.watermarks.entry(key).or_default();
+        let delivered = watermarks.delivered.max(watermarks.read);
         let lost = receipt.lost.iter().filter(|(_, last)| *last > delivered);
         let lost =
             lost.map(|(first, last)| (((*first).max(delivered + 1), *last), Status::Expired));
-        marks.exactly.extend(lost);
+        watermarks.ranges.extend(lost);
         match receipt.status {
-            Status::Delivered => marks.delivered = marks.delivered.max(receipt.up_to_seq),
-            Status::Read => marks.read = marks.read.max(receipt.up_to_seq),
+            Status::Delivered => watermarks.delivered = watermarks.delivered.max(receipt.up_to_seq),
+            Status::Read => watermarks.read = watermarks.read.max(receipt.up_to_seq),
             Status::Expired => {}
             _ => return,
         }
-        let exactly = receipt.exactly.iter();
-        marks
-            .exactly
-            .extend(exactly.map(|range| (*range, receipt.status)));
-        let overflow = marks.exactly.len() > RANGES_MAX;
-        self.settle(receipt);
+        let ranges = receipt.ranges.iter();
+        watermarks
+            .ranges
+            .extend(ranges.map(|range| (*range, receipt.status)));
+        let overflow = watermarks.ranges.len() > RANGES_MAX;
+        self.resolve_waiters(receipt);
         if overflow {
-            self.missed();
+            self.on_receipts_missed();
         }
     }
 
-    fn settle(&mut self, receipt: &Receipt) {
+    fn resolve_waiters(&mut self, receipt: &Receipt) {
         let mut done = Vec::new();
-        for (key, open) in &mut self.open {
+        for (key, tracked) in &mut self.tracked {
             if key.0 != receipt.peer {
                 continue;
             }
-            advance(open, marked(&self.marks, open));
-            if open.waiting.is_empty() {
+            advance_status(tracked, status_from_receipts(&self.watermarks, tracked));
+            if tracked.waiters.is_empty() {
                 done.push(key.clone());
             }
         }
@@ -166,11 +175,11 @@ impl Ticks {
     }
 
     pub(crate) fn has_next(&mut self, now: Instant, window: &Window) -> bool {
-        self.watching && self.questions.has_next(now, window)
+        self.watching && self.queries.has_next(now, window)
     }
 
-    pub(crate) fn wakes_at(&self) -> Option<Instant> {
-        self.questions.wakes_at()
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.queries.next_deadline()
     }
 
     /// The next question, which counts in `window`.
@@ -183,129 +192,140 @@ impl Ticks {
         if !self.watching {
             return None;
         }
-        let (to, id) = self
-            .questions
-            .next(now, self.watch, window, is_being_sent)?;
+        let (to, id) = self.queries.next(now, self.watch, window, is_being_sent)?;
         let key = (to.to_string(), id);
-        let place = self.open.get(&key)?.answer.place.unwrap_or_default();
+        let message_ref = self
+            .tracked
+            .get(&key)?
+            .result
+            .message_ref
+            .unwrap_or_default();
         let (to, id) = key;
         Some(v1::Send {
             id,
             to,
-            status_of: Some(place.into()),
+            status_of: Some(message_ref.into()),
             ..v1::Send::default()
         })
     }
 
     /// Whether this answer belongs to a question.
-    pub(crate) fn is_asking(&self, to: &str, id: &str) -> bool {
-        self.questions.is_asked(to, id)
+    pub(crate) fn is_query_in_flight(&self, to: &str, id: &str) -> bool {
+        self.queries.is_in_flight(to, id)
     }
 
     /// Returns the rejection, if the question must be asked again.
-    pub(crate) fn answer(
+    pub(crate) fn handle_response(
         &mut self,
         response: v1::SendResponse,
         now: Instant,
     ) -> Option<ServerError> {
         let key = (response.to.clone(), response.id.clone());
-        let watch = self.questions.answered(&key.0, &key.1)?;
-        let Some(open) = self.open.get_mut(&key) else {
+        let watch = self.queries.take_in_flight(&key.0, &key.1)?;
+        let Some(tracked) = self.tracked.get_mut(&key) else {
             // A receipt has settled the message before.
-            self.questions.progress(&key.0);
+            self.queries.reset_backoff(&key.0);
             return None;
         };
-        let current = watch == self.watch;
+        let is_current = watch == self.watch;
         let status = response.status();
         match response.error.map(ServerError::from) {
             Some(rejection) if rejection.retryable => {
-                self.questions.again(&key.0, &key.1, &rejection, now);
+                self.queries.retry(&key.0, &key.1, &rejection, now);
                 return Some(rejection);
             }
             Some(rejection) => {
-                for (_, reply, _) in open.waiting.drain(..) {
+                for (_, reply, _) in tracked.waiters.drain(..) {
                     let _ = reply.send(Err(Error::Rejected(rejection.clone())));
                 }
             }
             None => {
-                open.answer.place = response.message_ref.map(Cursor::from).or(open.answer.place);
-                advance(open, status);
-                open.covered = current;
-                advance(open, marked(&self.marks, open));
+                tracked.result.message_ref = response
+                    .message_ref
+                    .map(Cursor::from)
+                    .or(tracked.result.message_ref);
+                advance_status(tracked, status);
+                tracked.covered = is_current;
+                advance_status(tracked, status_from_receipts(&self.watermarks, tracked));
             }
         }
-        let settled = open.waiting.is_empty();
-        self.questions.progress(&key.0);
-        if settled {
+        let is_resolved = tracked.waiters.is_empty();
+        self.queries.reset_backoff(&key.0);
+        if is_resolved {
             self.remove(&key);
-        } else if !current {
-            self.questions.push(&key.0, &key.1);
+        } else if !is_current {
+            self.queries.push(&key.0, &key.1);
         }
         None
     }
 
     /// The window has room again for this recipient.
     pub(crate) fn resume(&mut self, to: &str) {
-        self.questions.resume(to);
+        self.queries.resume(to);
     }
 
-    pub(crate) fn disconnected(&mut self) {
+    pub(crate) fn on_disconnected(&mut self) {
         self.watching = false;
-        self.questions.clear();
-        self.marks.clear();
-        for open in self.open.values_mut() {
-            open.covered = false;
+        self.queries.clear();
+        self.watermarks.clear();
+        for tracked in self.tracked.values_mut() {
+            tracked.covered = false;
         }
     }
 
     pub(crate) fn fail(&mut self, error: &Error) {
-        for (_, open) in self.open.drain() {
-            for (_, reply, _) in open.waiting {
+        for (_, tracked) in self.tracked.drain() {
+            for (_, reply, _) in tracked.waiters {
                 let _ = reply.send(Err(error.clone()));
             }
         }
-        self.questions.clear();
+        self.queries.clear();
     }
 
-    fn forget_marks(&mut self) {
-        self.marks.clear();
-        for ((to, id), open) in &mut self.open {
-            open.covered = false;
-            self.questions.push(to, id);
+    fn reset_watermarks(&mut self) {
+        self.watermarks.clear();
+        for ((to, id), tracked) in &mut self.tracked {
+            tracked.covered = false;
+            self.queries.push(to, id);
         }
     }
 
     fn remove(&mut self, key: &(String, String)) {
-        self.open.remove(key);
-        self.questions.forget(&key.0, &key.1);
+        self.tracked.remove(key);
+        self.queries.cancel(&key.0, &key.1);
     }
 }
 
 /// The status of the message according to the receipts of the current watch.
-fn marked(marks: &HashMap<(String, u64), Marks>, open: &Open) -> Status {
-    open.answer
-        .place
-        .filter(|_| open.covered)
-        .and_then(|place| {
-            let marks = marks.get(&(open.answer.to.clone(), place.incarnation))?;
-            Some(marks.status(place.seq))
+fn status_from_receipts(
+    watermarks: &HashMap<(String, u64), Watermarks>,
+    tracked: &TrackedMessage,
+) -> Status {
+    tracked
+        .result
+        .message_ref
+        .filter(|_| tracked.covered)
+        .and_then(|message_ref| {
+            let watermarks =
+                watermarks.get(&(tracked.result.to.clone(), message_ref.incarnation))?;
+            Some(watermarks.status(message_ref.seq))
         })
         .unwrap_or(Status::Accepted)
 }
 
 /// A status only rises: accepted, delivered, read. Expired is final.
-fn advance(open: &mut Open, status: Status) {
+fn advance_status(tracked: &mut TrackedMessage, status: Status) {
     // A message that was delivered before the server lost it stays delivered.
-    let is_delivered = matches!(open.answer.status, Status::Delivered | Status::Read);
-    let is_back = is_delivered && status == Status::Expired;
-    if status as i32 > open.answer.status as i32 && !is_back {
-        open.answer.status = status;
+    let is_delivered = matches!(tracked.result.status, Status::Delivered | Status::Read);
+    let is_regression = is_delivered && status == Status::Expired;
+    if status as i32 > tracked.result.status as i32 && !is_regression {
+        tracked.result.status = status;
     }
-    for (wanted, reply, permit) in std::mem::take(&mut open.waiting) {
-        if open.answer.has_reached(wanted) {
-            let _ = reply.send(Ok(open.answer.clone()));
+    for (target, reply, permit) in std::mem::take(&mut tracked.waiters) {
+        if tracked.result.has_reached(target) {
+            let _ = reply.send(Ok(tracked.result.clone()));
         } else {
-            open.waiting.push((wanted, reply, permit));
+            tracked.waiters.push((target, reply, permit));
         }
     }
 }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::window::Window;
 
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
+pub(crate) struct RoundRobin {
     ready: VecDeque<Arc<str>>,
     /// The conversations in `ready`.
     queued: HashSet<Arc<str>>,
@@ -16,7 +16,7 @@ pub(crate) struct Turns {
     paused: BTreeSet<(Instant, Arc<str>)>,
 }
 
-impl Turns {
+impl RoundRobin {
     /// Adds the conversation at the end, unless it is queued already.
     pub(crate) fn enqueue(&mut self, conversation: &Arc<str>) {
         if self.queued.insert(Arc::clone(conversation)) {
@@ -26,11 +26,11 @@ impl Turns {
 
     /// Whether the first conversation has something to send and room in the window. Conversations that cannot send are removed
     /// from the queue. They must be enqueued again when they can: after an answer, after their pause, or on the next connection.
-    pub(crate) fn has_next(&mut self, window: &Window, speaks: impl Fn(&str) -> bool) -> bool {
-        while window.has_room()
+    pub(crate) fn has_next(&mut self, window: &Window, can_send: impl Fn(&str) -> bool) -> bool {
+        while window.has_capacity()
             && let Some(first) = self.ready.front()
         {
-            if speaks(first) && window.has_room_for(first) {
+            if can_send(first) && window.has_capacity_for(first) {
                 return true;
             }
             self.pop();
@@ -51,7 +51,7 @@ impl Turns {
     }
 
     /// Returns a conversation whose pause is over.
-    pub(crate) fn wake(&mut self, now: Instant) -> Option<Arc<str>> {
+    pub(crate) fn pop_due(&mut self, now: Instant) -> Option<Arc<str>> {
         self.paused.first().filter(|(until, _)| *until <= now)?;
         self.paused
             .pop_first()
@@ -59,7 +59,7 @@ impl Turns {
     }
 
     /// When the next pause ends, if there is one.
-    pub(crate) fn wakes_at(&self) -> Option<Instant> {
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.paused.first().map(|(until, _)| *until)
     }
 

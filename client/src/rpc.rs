@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use roost_api::status::error_in;
+use roost_api::status::decode_error;
 use roost_api::v1::Code;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::connection::root;
-use crate::error::{Error, ServerError, foreign};
-use crate::servers::{Servers, Unusable};
+use crate::connection::root_cause;
+use crate::error::{Error, ServerError, describe_grpc_status};
+use crate::servers::{ServerList, ServerListError};
 use crate::tls::{Trust, endpoint};
 
 /// Time-out of one call to one server.
@@ -19,18 +19,18 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Rounds over all servers before the call fails, unless `ALL_TIMEOUT` is over earlier.
 const ROUNDS: usize = 3;
 /// After this time no new attempt begins. An attempt that has begun keeps its own time-out.
-const ALL_TIMEOUT: Duration = Duration::from_secs(20);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between rounds, so that a shard can elect a leader.
-const ROUND_PAUSE: Duration = Duration::from_millis(700);
+const ROUND_DELAY: Duration = Duration::from_millis(700);
 
 /// Maximum advised delay that a call waits for by itself. A longer one is returned to the caller.
 const DELAY_MAX: Duration = Duration::from_secs(15);
 /// Maximum sum of the advised delays of one call.
-const DELAYS_MAX: Duration = Duration::from_secs(60);
+const TOTAL_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum RpcError {
     #[error("{0}")]
     Rejected(ServerError),
     /// A server's address or the trusted certificates cannot be used.
@@ -38,9 +38,9 @@ pub enum CallError {
     Invalid(String),
 }
 
-impl CallError {
+impl RpcError {
     fn unavailable(message: impl Into<String>) -> Self {
-        Self::Rejected(ServerError::of(Code::Unavailable, message))
+        Self::Rejected(ServerError::new(Code::Unavailable, message))
     }
 
     /// Returns the advised delay if a rate limit has rejected the call.
@@ -56,7 +56,7 @@ impl CallError {
     }
 
     /// Whether another server may carry out the call. TOO_MANY_REQUESTS is about the caller, so every server answers it.
-    fn is_for_another_server(&self) -> bool {
+    fn should_fail_over(&self) -> bool {
         match self {
             Self::Rejected(rejection) => {
                 rejection.retryable && rejection.code != Code::TooManyRequests
@@ -66,31 +66,31 @@ impl CallError {
     }
 }
 
-impl From<CallError> for Error {
-    fn from(error: CallError) -> Self {
+impl From<RpcError> for Error {
+    fn from(error: RpcError) -> Self {
         match error {
-            CallError::Rejected(rejection) if rejection.code == Code::Unauthenticated => {
+            RpcError::Rejected(rejection) if rejection.code == Code::Unauthenticated => {
                 Self::Unauthenticated(rejection)
             }
-            CallError::Rejected(rejection) => Self::Rejected(rejection),
-            CallError::Invalid(what) => Self::Invalid(what),
+            RpcError::Rejected(rejection) => Self::Rejected(rejection),
+            RpcError::Invalid(reason) => Self::Invalid(reason),
         }
     }
 }
 
 /// The servers to call, and the header that authorizes the calls.
 #[derive(Clone, Debug)]
-pub struct Calls {
-    servers: Servers,
+pub struct RpcClient {
+    servers: ServerList,
     trust: Trust,
     authorization: Option<MetadataValue<Ascii>>,
 }
 
-impl Calls {
+impl RpcClient {
     /// Opens no connection yet; each call opens its own.
-    pub fn new(servers: &[String]) -> Result<Self, Unusable> {
+    pub fn new(servers: &[String]) -> Result<Self, ServerListError> {
         Ok(Self {
-            servers: Servers::new(servers)?,
+            servers: ServerList::new(servers)?,
             trust: Trust::System,
             authorization: None,
         })
@@ -111,25 +111,28 @@ impl Calls {
     }
 
     /// The value of the header `authorization`.
-    pub(crate) fn header(&self) -> Option<&[u8]> {
+    pub(crate) fn authorization_header(&self) -> Option<&[u8]> {
         Some(self.authorization.as_ref()?.as_encoded_bytes())
     }
 
     /// The servers, for [`Calls::connect`].
-    pub(crate) fn servers(&self) -> Servers {
+    pub(crate) fn servers(&self) -> ServerList {
         self.servers.clone()
     }
 
     /// Connects to the next of these servers, for requests of another kind.
-    pub(crate) async fn connect(&self, servers: &mut Servers) -> Result<Channel, CallError> {
-        let authorities = servers.authorities(&self.trust);
-        let authorities = authorities.map_err(|error| CallError::Invalid(error.to_string()))?;
+    pub(crate) async fn connect(&self, servers: &mut ServerList) -> Result<Channel, RpcError> {
+        let authorities = servers.load_verifier(&self.trust);
+        let authorities = authorities.map_err(|error| RpcError::Invalid(error.to_string()))?;
         let server = servers.next();
         let endpoint = endpoint(&server, authorities.as_ref())
-            .map_err(|_| CallError::Invalid(format!("{server} is not a URL")))?;
+            .map_err(|_| RpcError::Invalid(format!("{server} is not a URL")))?;
         let connected = endpoint.connect_timeout(CALL_TIMEOUT).connect().await;
         connected.map_err(|error| {
-            CallError::unavailable(format!("{server} cannot be reached: {}", root(&error)))
+            RpcError::unavailable(format!(
+                "{server} cannot be reached: {}",
+                root_cause(&error)
+            ))
         })
     }
 
@@ -140,15 +143,16 @@ impl Calls {
         client: impl Fn(Channel) -> C,
         message: Q,
         call: impl AsyncFn(C, Request<Q>) -> Result<Response<A>, Status>,
-    ) -> Result<A, CallError> {
+    ) -> Result<A, RpcError> {
         let mut waited = Duration::ZERO;
         loop {
             let error = match self.try_servers(&client, message.clone(), &call).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            let delay = error.rate_limit_delay().map(|delay| delay.max(ROUND_PAUSE));
-            let is_short = |delay: &Duration| *delay <= DELAY_MAX && waited + *delay <= DELAYS_MAX;
+            let delay = error.rate_limit_delay().map(|delay| delay.max(ROUND_DELAY));
+            let is_short =
+                |delay: &Duration| *delay <= DELAY_MAX && waited + *delay <= TOTAL_DELAY_MAX;
             let delay = delay.filter(is_short).ok_or(error)?;
             waited += delay;
             // Jitter keeps a crowd from returning all at once.
@@ -162,41 +166,41 @@ impl Calls {
         client: &impl Fn(Channel) -> C,
         message: Q,
         call: &impl AsyncFn(C, Request<Q>) -> Result<Response<A>, Status>,
-    ) -> Result<A, CallError> {
-        let deadline = Instant::now() + ALL_TIMEOUT;
+    ) -> Result<A, RpcError> {
+        let deadline = Instant::now() + TOTAL_TIMEOUT;
         let mut servers = self.servers.clone();
-        let authorities = servers.authorities(&self.trust);
-        let authorities = authorities.map_err(|error| CallError::Invalid(error.to_string()))?;
-        let mut last = CallError::unavailable("no server was asked");
+        let authorities = servers.load_verifier(&self.trust);
+        let authorities = authorities.map_err(|error| RpcError::Invalid(error.to_string()))?;
+        let mut last_error = RpcError::unavailable("no server was asked");
         for attempt in 0..ROUNDS * servers.len() {
             if Instant::now() >= deadline {
                 break;
             }
             if attempt > 0 && attempt % servers.len() == 0 {
-                tokio::time::sleep(ROUND_PAUSE).await;
+                tokio::time::sleep(ROUND_DELAY).await;
             }
             let server = servers.next();
             let channel = endpoint(&server, authorities.as_ref())
-                .map_err(|_| CallError::Invalid(format!("{server} is not a URL")))?
+                .map_err(|_| RpcError::Invalid(format!("{server} is not a URL")))?
                 .connect_timeout(CALL_TIMEOUT)
                 .timeout(CALL_TIMEOUT);
             let channel = match channel.connect().await {
                 Ok(channel) => channel,
                 Err(error) => {
-                    let why = format!("{server} cannot be reached: {}", root(&error));
-                    last = CallError::unavailable(why);
+                    let reason = format!("{server} cannot be reached: {}", root_cause(&error));
+                    last_error = RpcError::unavailable(reason);
                     continue;
                 }
             };
             match call(client(channel), self.request(message.clone())).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) => match CallError::Rejected(rejection(&server, &status)) {
-                    error if error.is_for_another_server() => last = error,
+                Err(status) => match RpcError::Rejected(status_to_error(&server, &status)) {
+                    error if error.should_fail_over() => last_error = error,
                     error => return Err(error),
                 },
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     fn request<Q>(&self, message: Q) -> Request<Q> {
@@ -210,14 +214,14 @@ impl Calls {
 }
 
 /// Converts a gRPC status. A status without a Roost error is not from a Roost server, so another server may succeed.
-pub fn rejection(server: &str, status: &Status) -> ServerError {
+pub fn status_to_error(server: &str, status: &Status) -> ServerError {
     use tonic::Code as Grpc;
-    match (error_in(status), status.code()) {
+    match (decode_error(status), status.code()) {
         (Some(error), _) => ServerError::from(error),
         (None, Grpc::Unauthenticated | Grpc::PermissionDenied) => {
-            ServerError::of(Code::Unauthenticated, status.message())
+            ServerError::new(Code::Unauthenticated, status.message())
         }
-        (None, _) => ServerError::of(Code::Unavailable, foreign(server, status)),
+        (None, _) => ServerError::new(Code::Unavailable, describe_grpc_status(server, status)),
     }
 }
 
@@ -228,24 +232,24 @@ mod tests {
     /// A port for other nodes, or of another program, counts as an unreachable server: the next server is asked, and
     /// the message names the address to check.
     #[test]
-    fn an_answer_that_is_not_from_roost_counts_as_no_server() {
+    fn non_roost_response_triggers_failover() {
         for status in [
             Status::unknown("connection reset"),
             Status::unimplemented(""),
             Status::internal("h2 protocol error"),
         ] {
-            let error = CallError::Rejected(rejection("http://a:1", &status));
-            assert!(error.is_for_another_server(), "{error:?}");
+            let error = RpcError::Rejected(status_to_error("http://a:1", &status));
+            assert!(error.should_fail_over(), "{error:?}");
             assert!(error.to_string().contains("http://a:1"));
         }
     }
 
     /// Another server would only count the request again.
     #[test]
-    fn a_caller_with_too_many_requests_asks_no_other_server() {
-        for (code, is_for_another) in [(Code::Overloaded, true), (Code::TooManyRequests, false)] {
-            let error = CallError::Rejected(ServerError::of(code, ""));
-            assert_eq!(error.is_for_another_server(), is_for_another, "{code:?}");
+    fn too_many_requests_does_not_trigger_failover() {
+        for (code, should_fail_over) in [(Code::Overloaded, true), (Code::TooManyRequests, false)] {
+            let error = RpcError::Rejected(ServerError::new(code, ""));
+            assert_eq!(error.should_fail_over(), should_fail_over, "{code:?}");
         }
     }
 }

@@ -5,40 +5,40 @@ use std::collections::VecDeque;
 use rand::Rng;
 use tonic::transport::Uri;
 
-use crate::tls::{Authorities, NoAuthorities, Trust};
+use crate::tls::{CaLoadError, TlsVerifier, Trust};
 
 /// Maximum number of servers kept from a goodbye.
 const HINTS_MAX: usize = 16;
 
 /// Why there is no server to connect to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum ServerListError {
     #[error("name at least one server")]
-    Nothing,
+    Empty,
     #[error("only some of the servers use TLS: write https:// before all of them or before none")]
-    Mixed,
+    MixedSchemes,
     #[error("{0:?} is not the address of a server: write host:port, or https://host:port for TLS")]
-    Address(String),
+    InvalidAddress(String),
 }
 
 /// The listed servers in turn, from a random start to spread the clients. Servers named by a goodbye come first.
 #[derive(Clone, Debug)]
-pub(crate) struct Servers {
+pub(crate) struct ServerList {
     list: Vec<String>,
     next: usize,
     hints: VecDeque<String>,
     use_tls: bool,
 }
 
-impl Servers {
+impl ServerList {
     /// # Errors
     /// When one of the addresses is invalid, or only some use TLS. Then no server is contacted.
-    pub(crate) fn new(list: &[String]) -> Result<Self, Unusable> {
-        let urls = list.iter().map(|server| url(server, "http"));
+    pub(crate) fn new(list: &[String]) -> Result<Self, ServerListError> {
+        let urls = list.iter().map(|server| parse_url(server, "http"));
         let list: Vec<String> = urls.collect::<Result<_, _>>()?;
-        let use_tls = is_https(list.first().ok_or(Unusable::Nothing)?);
+        let use_tls = is_https(list.first().ok_or(ServerListError::Empty)?);
         if list.iter().any(|url| is_https(url) != use_tls) {
-            return Err(Unusable::Mixed);
+            return Err(ServerListError::MixedSchemes);
         }
         Ok(Self {
             next: rand::rng().random_range(0..list.len()),
@@ -49,13 +49,13 @@ impl Servers {
     }
 
     /// Takes the servers named by a goodbye. Invalid addresses are left out. A goodbye cannot end the use of TLS.
-    pub(crate) fn hint(&mut self, servers: &[String]) {
-        let usable = servers.iter().filter_map(|server| {
-            self.hinted(server)
+    pub(crate) fn set_hints(&mut self, servers: &[String]) {
+        let valid = servers.iter().filter_map(|server| {
+            self.parse_hint(server)
                 .inspect_err(|error| tracing::warn!(%error, "a server named an invalid address"))
                 .ok()
         });
-        self.hints = usable.take(HINTS_MAX).collect();
+        self.hints = valid.take(HINTS_MAX).collect();
     }
 
     pub(crate) fn next(&mut self) -> String {
@@ -78,15 +78,17 @@ impl Servers {
     }
 
     /// The authorities that are needed to check the servers' certificates. `None` without TLS.
-    pub(crate) fn authorities(&self, trust: &Trust) -> Result<Option<Authorities>, NoAuthorities> {
-        let load = || Authorities::load(trust);
+    pub(crate) fn load_verifier(&self, trust: &Trust) -> Result<Option<TlsVerifier>, CaLoadError> {
+        let load = || TlsVerifier::load(trust);
         self.use_tls.then(load).transpose()
     }
 
-    fn hinted(&self, server: &str) -> Result<String, Unusable> {
-        let url = url(server, if self.use_tls { "https" } else { "http" })?;
-        let fits = is_https(&url) == self.use_tls;
-        fits.then_some(url).ok_or(Unusable::Mixed)
+    fn parse_hint(&self, server: &str) -> Result<String, ServerListError> {
+        let url = parse_url(server, if self.use_tls { "https" } else { "http" })?;
+        let scheme_matches = is_https(&url) == self.use_tls;
+        scheme_matches
+            .then_some(url)
+            .ok_or(ServerListError::MixedSchemes)
     }
 }
 
@@ -96,23 +98,23 @@ fn is_https(url: &str) -> bool {
 
 /// The URL of `host:port`, `http://host:port` or `https://host:port`. Another scheme, a path or a user is rejected,
 /// because the transport would ignore it.
-fn url(server: &str, default_scheme: &str) -> Result<String, Unusable> {
-    let wrong = || Unusable::Address(server.to_owned());
+fn parse_url(server: &str, default_scheme: &str) -> Result<String, ServerListError> {
+    let invalid = || ServerListError::InvalidAddress(server.to_owned());
     let (scheme, rest) = server.split_once("://").unwrap_or((default_scheme, server));
     let scheme = scheme.to_ascii_lowercase();
     if !["http", "https"].contains(&scheme.as_str()) {
-        return Err(wrong());
+        return Err(invalid());
     }
     let address = rest.strip_suffix('/').unwrap_or(rest);
     let url = format!("{scheme}://{address}");
-    let uri: Uri = url.parse().map_err(|_| wrong())?;
+    let uri: Uri = url.parse().map_err(|_| invalid())?;
     let is_host_port = uri.authority().is_some_and(|authority| {
         authority.as_str() == address
             && !authority.host().is_empty()
             && authority.port_u16().is_some_and(|port| port != 0)
             && !address.contains('@')
     });
-    is_host_port.then_some(url).ok_or_else(wrong)
+    is_host_port.then_some(url).ok_or_else(invalid)
 }
 
 #[cfg(test)]
@@ -120,10 +122,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hints_first_then_all_in_turn() {
+    fn tries_hints_first_then_round_robin() {
         let list = ["a:1".to_owned(), "http://b:2".to_owned()];
-        let mut servers = Servers::new(&list).expect("servers");
-        servers.hint(&["https://d:4".to_owned(), "c:3".to_owned()]);
+        let mut servers = ServerList::new(&list).expect("servers");
+        servers.set_hints(&["https://d:4".to_owned(), "c:3".to_owned()]);
         assert_eq!(servers.peek(), "http://c:3");
         assert_eq!(servers.next(), "http://c:3");
         let peeked = servers.peek();
@@ -134,26 +136,26 @@ mod tests {
     }
 
     #[test]
-    fn a_goodbye_does_not_end_the_use_of_tls() {
-        let mut servers = Servers::new(&["https://a:1".to_owned()]).expect("servers");
-        servers.hint(&["http://b:2".to_owned(), "c:3".to_owned()]);
+    fn hints_cannot_downgrade_tls() {
+        let mut servers = ServerList::new(&["https://a:1".to_owned()]).expect("servers");
+        servers.set_hints(&["http://b:2".to_owned(), "c:3".to_owned()]);
         assert_eq!(servers.next(), "https://c:3");
         assert_eq!(servers.next(), "https://a:1");
-        let mixed = Servers::new(&["https://a:1".to_owned(), "b:2".to_owned()]);
-        assert_eq!(mixed.err(), Some(Unusable::Mixed));
+        let mixed = ServerList::new(&["https://a:1".to_owned(), "b:2".to_owned()]);
+        assert_eq!(mixed.err(), Some(ServerListError::MixedSchemes));
     }
 
     /// Regression: `https://` and every other scheme were read as `http://`, so messages and the admin token were sent
     /// unencrypted.
     #[test]
-    fn nothing_in_an_address_is_ignored() {
-        for (server, read) in [
+    fn rejects_unsupported_address_parts() {
+        for (server, expected) in [
             ("127.0.0.1:7400", "http://127.0.0.1:7400"),
             ("http://roost.example:7400/", "http://roost.example:7400"),
             ("HTTP://[::1]:7400", "http://[::1]:7400"),
             ("HTTPS://a:1", "https://a:1"),
         ] {
-            assert_eq!(url(server, "http").as_deref(), Ok(read));
+            assert_eq!(parse_url(server, "http").as_deref(), Ok(expected));
         }
         for server in [
             "",
@@ -169,8 +171,8 @@ mod tests {
             "http://user:secret@a:1",
             "a:1 b:2",
         ] {
-            let rejected = Err(Unusable::Address(server.to_owned()));
-            assert_eq!(url(server, "http"), rejected, "{server:?}");
+            let rejected = Err(ServerListError::InvalidAddress(server.to_owned()));
+            assert_eq!(parse_url(server, "http"), rejected, "{server:?}");
         }
     }
 }

@@ -4,18 +4,18 @@ use roost_api::v1::{self, client_frame, server_frame};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::acks::{Acks, Wanted};
+use crate::acks::{AckTarget, Acks};
 use crate::backoff::Backoff;
 use crate::clock::{Moment, ServerClock};
-use crate::conversation::Taken;
-use crate::ephemeral::Signals;
+use crate::conversation::ResponseOutcome;
+use crate::ephemeral::EphemeralQueue;
 use crate::error::{Error, ServerError};
 use crate::inbox::{Inbox, Rewind};
 use crate::message::{Cursor, Event, Receipt};
 use crate::options::Options;
 use crate::pipeline::Pipeline;
-use crate::read_marks::Reads;
-use crate::receipts::Ticks;
+use crate::read_marks::ReadMarks;
+use crate::receipts::ReceiptTracker;
 use crate::window::Window;
 
 /// What the driver must do after a frame.
@@ -28,7 +28,7 @@ pub(crate) enum Effect {
     /// Something succeeded.
     Progress,
     /// Report this event to the caller.
-    Tell(Event),
+    Notify(Event),
     /// Report these receipts to the caller.
     Receipts {
         missed_up_to: u64,
@@ -37,7 +37,7 @@ pub(crate) enum Effect {
     /// Reconnect: this session cannot continue, for this reason.
     Reconnect(String),
     /// Report this signal to the caller.
-    Signal(v1::EphemeralEvent),
+    Ephemeral(v1::EphemeralEvent),
     /// The server ends the session.
     Goodbye(v1::Goodbye),
 }
@@ -47,28 +47,28 @@ pub(crate) struct State {
     pub(crate) pipeline: Pipeline,
     pub(crate) inbox: Inbox,
     pub(crate) acks: Acks,
-    pub(crate) reads: Reads,
-    pub(crate) ticks: Ticks,
-    pub(crate) signals: Signals,
+    pub(crate) read_marks: ReadMarks,
+    pub(crate) receipts: ReceiptTracker,
+    pub(crate) ephemeral: EphemeralQueue,
     attached: bool,
     /// From the first session. The client of this device that started last stays attached, in whatever order clients reconnect.
     client_epoch: Option<v1::Epoch>,
     /// No frame was sent yet in this session. The server attaches the session at the first one, which shows that the
     /// client has the greeting.
-    unheard: bool,
+    needs_first_frame: bool,
     clock: Option<ServerClock>,
     /// Messages and questions in flight.
     window: Window,
     /// Time of the last answer, or of the first message sent after everything was answered.
-    answered_at: Instant,
+    last_response_at: Instant,
     nonce: u64,
-    heard_at: Instant,
-    pinged_at: Instant,
+    last_received_at: Instant,
+    last_ping_at: Instant,
     options: Options,
 }
 
 /// The last position in a frame of entries.
-fn last_of(frame: &v1::Entries) -> Option<Cursor> {
+fn last_cursor(frame: &v1::Entries) -> Option<Cursor> {
     let entries = frame.entries.iter().map(|entry| entry.seq);
     let skipped = frame.skipped.iter().map(|range| range.last);
     let seq = entries.chain(skipped).max()?;
@@ -79,7 +79,7 @@ fn last_of(frame: &v1::Entries) -> Option<Cursor> {
 }
 
 impl State {
-    pub(crate) fn new(options: Options, wanted: watch::Receiver<Wanted>) -> Self {
+    pub(crate) fn new(options: Options, requested_acks: watch::Receiver<AckTarget>) -> Self {
         let backoff = Backoff::new(options.backoff_min, options.backoff_max);
         let window = options
             .attach
@@ -92,123 +92,128 @@ impl State {
                 &options.seqs_before_jumps,
                 window,
             ),
-            acks: Acks::new(wanted, backoff),
-            reads: Reads::new(backoff),
-            ticks: Ticks::new(backoff),
-            signals: Signals::default(),
+            acks: Acks::new(requested_acks, backoff),
+            read_marks: ReadMarks::new(backoff),
+            receipts: ReceiptTracker::new(backoff),
+            ephemeral: EphemeralQueue::default(),
             attached: options.attach.is_some(),
             client_epoch: None,
-            unheard: false,
+            needs_first_frame: false,
             clock: None,
             window: Window::new(),
-            answered_at: now,
+            last_response_at: now,
             nonce: 0,
-            heard_at: now,
-            pinged_at: now,
+            last_received_at: now,
+            last_ping_at: now,
             options,
         }
     }
 
     /// The cursor to attach with: the caller has stored everything up to it.
     pub(crate) fn attach_cursor(&self) -> Option<Cursor> {
-        let given = self.options.attach.and_then(|attach| attach.cursor);
-        self.acks.wanted().max(given)
+        let initial = self.options.attach.and_then(|attach| attach.cursor);
+        self.acks.requested().max(initial)
     }
 
     pub(crate) fn client_epoch(&self) -> Option<v1::Epoch> {
         self.client_epoch
     }
 
-    pub(crate) fn connected(&mut self, welcome: &v1::Welcome, now: Instant) {
+    pub(crate) fn on_connected(&mut self, welcome: &v1::Welcome, now: Instant) {
         let cursor = welcome.cursor.map(Cursor::from);
         self.clock = Some(ServerClock {
             server_ms: welcome.server_time_ms,
             at: Moment::now(),
         });
         self.window
-            .limit(welcome.in_flight_max, welcome.conversation_in_flight_max);
+            .set_limits(welcome.in_flight_max, welcome.conversation_in_flight_max);
         if welcome.body_bytes_max > 0 {
-            self.pipeline.limit_bodies(welcome.body_bytes_max as usize);
+            self.pipeline
+                .set_body_limit(welcome.body_bytes_max as usize);
         }
-        (self.heard_at, self.pinged_at, self.answered_at) = (now, now, now);
+        (
+            self.last_received_at,
+            self.last_ping_at,
+            self.last_response_at,
+        ) = (now, now, now);
         self.client_epoch = self.client_epoch.or(welcome.epoch);
-        self.unheard = self.attached;
+        self.needs_first_frame = self.attached;
         if self.attached {
-            self.inbox.begin(cursor);
+            self.inbox.init_cursor(cursor);
         }
-        self.acks.connected(cursor);
+        self.acks.on_connected(cursor);
     }
 
     /// Returns to an earlier cursor, before [`connected`](Self::connected) takes the welcome.
     pub(crate) fn rewind(&mut self, to: Cursor) -> Rewind {
         let rewind = self.inbox.rewind(to, self.attach_cursor());
         self.acks.rewind(&rewind);
-        self.reads.rewind(&rewind);
+        self.read_marks.rewind(&rewind);
         if let Some(attach) = &mut self.options.attach {
             attach.cursor = None;
         }
         rewind
     }
 
-    pub(crate) fn disconnected(&mut self) {
+    pub(crate) fn on_disconnected(&mut self) {
         self.clock = None;
         self.window.clear();
-        self.pipeline.disconnected();
-        self.acks.disconnected();
-        self.reads.disconnected();
-        self.ticks.disconnected();
-        self.signals.disconnected();
+        self.pipeline.on_disconnected();
+        self.acks.on_disconnected();
+        self.read_marks.on_disconnected();
+        self.receipts.on_disconnected();
+        self.ephemeral.on_disconnected();
     }
 
     pub(crate) fn fail(&mut self, error: &Error) {
         self.pipeline.fail(error);
         self.acks.fail(error);
-        self.reads.fail(error);
-        self.ticks.fail(error);
+        self.read_marks.fail(error);
+        self.receipts.fail(error);
     }
 
-    pub(crate) fn take(&mut self, frame: server_frame::Frame, now: Instant) -> Effect {
-        self.heard_at = now;
+    pub(crate) fn handle_frame(&mut self, frame: server_frame::Frame, now: Instant) -> Effect {
+        self.last_received_at = now;
         match frame {
-            server_frame::Frame::Send(response) => self.answer(response, now),
+            server_frame::Frame::Send(response) => self.handle_send_response(response, now),
             server_frame::Frame::Entries(entries) => {
-                if let Some(last) = last_of(&entries) {
-                    self.acks.handed(last);
+                if let Some(last) = last_cursor(&entries) {
+                    self.acks.delivered(last);
                 }
-                match self.inbox.take(entries) {
+                match self.inbox.handle_entries(entries) {
                     Ok(()) => Effect::Progress,
-                    Err(why) => Effect::Reconnect(why.to_owned()),
+                    Err(reason) => Effect::Reconnect(reason.to_owned()),
                 }
             }
             server_frame::Frame::Receipts(receipts) => {
                 if receipts.missed_up_to > 0 {
-                    self.ticks.missed();
+                    self.receipts.on_receipts_missed();
                 }
                 let missed_up_to = receipts.missed_up_to;
                 let receipts: Vec<Receipt> =
                     receipts.receipts.into_iter().map(Receipt::from).collect();
                 receipts
                     .iter()
-                    .for_each(|receipt| self.ticks.receipt(receipt));
+                    .for_each(|receipt| self.receipts.handle_receipt(receipt));
                 Effect::Receipts {
                     missed_up_to,
                     receipts,
                 }
             }
-            server_frame::Frame::Ack(response) => match self.acks.answer(response, now) {
-                Some(rejection) => Effect::Tell(Event::AckRejected(rejection)),
+            server_frame::Frame::Ack(response) => match self.acks.handle_response(response, now) {
+                Some(rejection) => Effect::Notify(Event::AckRejected(rejection)),
                 None => Effect::None,
             },
             server_frame::Frame::Read(response) => {
-                self.reads.answer(response, now);
+                self.read_marks.handle_response(response, now);
                 Effect::None
             }
             server_frame::Frame::Watching(v1::Watching {}) => {
-                self.ticks.watching();
-                Effect::Tell(Event::Watching)
+                self.receipts.watching();
+                Effect::Notify(Event::Watching)
             }
             server_frame::Frame::Goodbye(goodbye) => Effect::Goodbye(goodbye),
-            server_frame::Frame::Ephemeral(signal) => Effect::Signal(signal),
+            server_frame::Frame::Ephemeral(event) => Effect::Ephemeral(event),
             server_frame::Frame::Pong(_) => Effect::None,
             server_frame::Frame::Welcome(_) => {
                 Effect::Reconnect("the server sent a second welcome".to_owned())
@@ -216,25 +221,25 @@ impl State {
         }
     }
 
-    fn answer(&mut self, response: v1::SendResponse, now: Instant) -> Effect {
-        self.answered_at = now;
+    fn handle_send_response(&mut self, response: v1::SendResponse, now: Instant) -> Effect {
+        self.last_response_at = now;
         let to = response.to.clone();
-        let effect = if self.ticks.is_asking(&to, &response.id) {
-            match self.ticks.answer(response, now) {
+        let effect = if self.receipts.is_query_in_flight(&to, &response.id) {
+            match self.receipts.handle_response(response, now) {
                 Some(rejection) => Effect::Rejected(rejection),
                 None => Effect::Progress,
             }
         } else {
-            match self.pipeline.answer(response, now) {
-                Taken::Stray => return Effect::None,
-                Taken::Settled => Effect::Progress,
-                Taken::Retry(rejection) => Effect::Rejected(rejection),
-                Taken::Remeasure(rejection) => Effect::Reconnect(rejection.to_string()),
+            match self.pipeline.handle_response(response, now) {
+                ResponseOutcome::Stale => return Effect::None,
+                ResponseOutcome::Settled => Effect::Progress,
+                ResponseOutcome::Retry(rejection) => Effect::Rejected(rejection),
+                ResponseOutcome::ResyncClock(rejection) => Effect::Reconnect(rejection.to_string()),
             }
         };
-        self.window.answered(&to);
+        self.window.record_response(&to);
         self.pipeline.resume(&to);
-        self.ticks.resume(&to);
+        self.receipts.resume(&to);
         effect
     }
 
@@ -242,18 +247,18 @@ impl State {
     pub(crate) fn has_next(&mut self, now: Instant) -> bool {
         let committed = self.acks.committed();
         self.clock.is_some()
-            && (self.acks_now(now)
-                || self.reads.has_next(committed, now)
+            && (self.has_acks_due(now)
+                || self.read_marks.has_next(committed, now)
                 || self.pipeline.has_next(now, &self.window)
-                || self.ticks.has_next(now, &self.window)
-                || self.signals.has_next()
-                || self.ping_is_due(now))
+                || self.receipts.has_next(now, &self.window)
+                || self.ephemeral.has_next()
+                || self.is_ping_due(now))
     }
 
     /// The next frame to send, in this order: acknowledgements, read marks, signals, messages, questions, pings.
     pub(crate) fn next(&mut self, now: Instant) -> Option<client_frame::Frame> {
         let frame = self.next_frame(now, self.clock?);
-        self.unheard &= frame.is_none();
+        self.needs_first_frame &= frame.is_none();
         frame
     }
 
@@ -266,17 +271,17 @@ impl State {
                 return Some(client_frame::Frame::ReceiptAck(ack));
             }
         }
-        if let Some(mark) = self.reads.next(self.acks.committed(), now) {
+        if let Some(mark) = self.read_marks.next(self.acks.committed(), now) {
             return Some(client_frame::Frame::Read(mark));
         }
-        if let Some(signal) = self.signals.next() {
-            return Some(client_frame::Frame::Ephemeral(signal));
+        if let Some(event) = self.ephemeral.next() {
+            return Some(client_frame::Frame::Ephemeral(event));
         }
         if let Some(send) = self.next_send(now, clock) {
             return Some(client_frame::Frame::Send(send));
         }
-        if self.ping_is_due(now) {
-            self.pinged_at = now;
+        if self.is_ping_due(now) {
+            self.last_ping_at = now;
             self.nonce += 1;
             return Some(client_frame::Frame::Ping(v1::Ping { nonce: self.nonce }));
         }
@@ -286,58 +291,59 @@ impl State {
     fn next_send(&mut self, now: Instant, clock: ServerClock) -> Option<v1::Send> {
         let idle = self.window.total() == 0;
         let (pipeline, window) = (&mut self.pipeline, &mut self.window);
-        let mut send = pipeline.next(now, clock, self.ticks.watch(), window);
+        let mut send = pipeline.next(now, clock, self.receipts.watch(), window);
         if send.is_none() {
             let is_being_sent = |to: &str, id: &str| pipeline.is_in_flight(to, id);
-            send = self.ticks.next(now, window, is_being_sent);
+            send = self.receipts.next(now, window, is_being_sent);
         }
         if idle {
-            self.answered_at = now;
+            self.last_response_at = now;
         }
         send
     }
 
     /// When to check again for something to send or for a time-out, if no frame arrives.
-    pub(crate) fn wakes_at(&self, now: Instant) -> Instant {
+    pub(crate) fn next_deadline(&self, now: Instant) -> Instant {
         // What is due already and still unsent waits for an answer, not for a time.
         let due = [
-            self.pipeline.wakes_at(),
-            self.acks.wakes_at(),
-            self.reads.wakes_at(),
-            self.ticks.wakes_at(),
-            (self.window.total() > 0).then(|| self.answered_at + self.options.answer_timeout),
-            Some(self.ping_at()),
+            self.pipeline.next_deadline(),
+            self.acks.next_deadline(),
+            self.read_marks.next_deadline(),
+            self.receipts.next_deadline(),
+            (self.window.total() > 0)
+                .then(|| self.last_response_at + self.options.response_timeout),
+            Some(self.next_ping_at()),
         ];
-        let silent = self.heard_at + self.options.silence_max;
+        let idle_deadline = self.last_received_at + self.options.idle_timeout;
         due.into_iter()
             .flatten()
             .filter(|due| *due > now)
-            .fold(silent, Instant::min)
+            .fold(idle_deadline, Instant::min)
     }
 
     /// The reason, if this session has timed out.
-    pub(crate) fn is_dead(&self, now: Instant) -> Option<&'static str> {
-        if now >= self.heard_at + self.options.silence_max {
+    pub(crate) fn timeout_reason(&self, now: Instant) -> Option<&'static str> {
+        if now >= self.last_received_at + self.options.idle_timeout {
             return Some("the server sends nothing any more");
         }
-        (self.window.total() > 0 && now >= self.answered_at + self.options.answer_timeout)
+        (self.window.total() > 0 && now >= self.last_response_at + self.options.response_timeout)
             .then_some("the server does not answer messages")
     }
 
     /// Whether closing now would lose nothing but unanswered messages.
     pub(crate) fn is_flushed(&self) -> bool {
-        !self.attached || (self.acks.is_done() && !self.acks.has_receipts())
+        !self.attached || (self.acks.is_settled() && !self.acks.has_receipts())
     }
 
-    fn acks_now(&self, now: Instant) -> bool {
+    fn has_acks_due(&self, now: Instant) -> bool {
         self.attached && (self.acks.has_next(now) || self.acks.has_receipts())
     }
 
-    fn ping_is_due(&self, now: Instant) -> bool {
-        self.unheard || self.ping_at() <= now
+    fn is_ping_due(&self, now: Instant) -> bool {
+        self.needs_first_frame || self.next_ping_at() <= now
     }
 
-    fn ping_at(&self) -> Instant {
-        self.heard_at.max(self.pinged_at) + self.options.ping_after
+    fn next_ping_at(&self) -> Instant {
+        self.last_received_at.max(self.last_ping_at) + self.options.ping_interval
     }
 }

@@ -8,75 +8,75 @@ use tokio::time::Instant;
 
 use crate::backoff::Backoff;
 use crate::error::ServerError;
-use crate::round_robin::Turns;
+use crate::round_robin::RoundRobin;
 use crate::window::Window;
 
 #[derive(Debug)]
-pub(crate) struct Questions {
+pub(crate) struct StatusQueries {
     /// Conversations with a question, waiting or in flight.
     conversations: HashMap<Arc<str>, Conversation>,
-    turns: Turns,
+    scheduler: RoundRobin,
     backoff: Backoff,
 }
 
 #[derive(Debug)]
 struct Conversation {
     /// Message ids. Their order does not matter.
-    waiting: BTreeSet<String>,
+    queued: BTreeSet<String>,
     /// Message ids, each with the watch during which its question was sent.
-    on_their_way: HashMap<String, u64>,
+    in_flight: HashMap<String, u64>,
     paused: bool,
     backoff: Backoff,
 }
 
 impl Conversation {
     fn has_next(&self) -> bool {
-        !self.paused && !self.waiting.is_empty()
+        !self.paused && !self.queued.is_empty()
     }
 }
 
-impl Questions {
+impl StatusQueries {
     pub(crate) fn new(backoff: Backoff) -> Self {
         Self {
             conversations: HashMap::new(),
-            turns: Turns::default(),
+            scheduler: RoundRobin::default(),
             backoff,
         }
     }
 
     /// Adds a question, unless it is in flight already.
     pub(crate) fn push(&mut self, to: &str, id: &str) {
-        let to = self.name(to).unwrap_or_else(|| to.into());
+        let to = self.shared_key(to).unwrap_or_else(|| to.into());
         let backoff = self.backoff;
         let conversation = self
             .conversations
             .entry(Arc::clone(&to))
             .or_insert_with(|| Conversation {
-                waiting: BTreeSet::new(),
-                on_their_way: HashMap::new(),
+                queued: BTreeSet::new(),
+                in_flight: HashMap::new(),
                 paused: false,
                 backoff,
             });
-        if !conversation.on_their_way.contains_key(id) {
-            conversation.waiting.insert(id.to_owned());
+        if !conversation.in_flight.contains_key(id) {
+            conversation.queued.insert(id.to_owned());
             self.enqueue(&to);
         }
     }
 
     /// The answer is no longer needed. A question in flight is still answered.
-    pub(crate) fn forget(&mut self, to: &str, id: &str) {
+    pub(crate) fn cancel(&mut self, to: &str, id: &str) {
         if let Some(conversation) = self.conversations.get_mut(to) {
-            conversation.waiting.remove(id);
+            conversation.queued.remove(id);
         }
-        self.drop_idle(to);
+        self.remove_if_idle(to);
     }
 
     /// Whether [`next`](Self::next) would find something.
     pub(crate) fn has_next(&mut self, now: Instant, window: &Window) -> bool {
-        self.wake(now);
+        self.resume_due(now);
         let conversations = &self.conversations;
-        let speaks = |to: &str| conversations.get(to).is_some_and(Conversation::has_next);
-        self.turns.has_next(window, speaks)
+        let can_send = |to: &str| conversations.get(to).is_some_and(Conversation::has_next);
+        self.scheduler.has_next(window, can_send)
     }
 
     /// Recipient and id of the next question, which is sent during `watch`. While a message `is_being_sent`, its
@@ -89,16 +89,16 @@ impl Questions {
         is_being_sent: impl Fn(&str, &str) -> bool,
     ) -> Option<(Arc<str>, String)> {
         while self.has_next(now, window) {
-            let to = self.turns.pop()?;
+            let to = self.scheduler.pop()?;
             let conversation = self.conversations.get_mut(&to)?;
-            let id = conversation.waiting.pop_first()?;
+            let id = conversation.queued.pop_first()?;
             if is_being_sent(&to, &id) {
-                conversation.waiting.insert(id);
+                conversation.queued.insert(id);
                 self.pause(&to, now, None);
                 continue;
             }
-            conversation.on_their_way.insert(id.clone(), watch);
-            window.sent(&to);
+            conversation.in_flight.insert(id.clone(), watch);
+            window.record_send(&to);
             self.enqueue(&to);
             return Some((to, id));
         }
@@ -106,52 +106,52 @@ impl Questions {
     }
 
     /// When the next pause ends, if there is one.
-    pub(crate) fn wakes_at(&self) -> Option<Instant> {
-        self.turns.wakes_at()
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.scheduler.next_deadline()
     }
 
     /// Whether this question is in flight.
-    pub(crate) fn is_asked(&self, to: &str, id: &str) -> bool {
+    pub(crate) fn is_in_flight(&self, to: &str, id: &str) -> bool {
         self.conversations
             .get(to)
-            .is_some_and(|conversation| conversation.on_their_way.contains_key(id))
+            .is_some_and(|conversation| conversation.in_flight.contains_key(id))
     }
 
     /// Removes an answered question from those in flight, and returns the watch during which it was sent. The caller
     /// must then call [`again`](Self::again) or [`progress`](Self::progress).
-    pub(crate) fn answered(&mut self, to: &str, id: &str) -> Option<u64> {
-        self.conversations.get_mut(to)?.on_their_way.remove(id)
+    pub(crate) fn take_in_flight(&mut self, to: &str, id: &str) -> Option<u64> {
+        self.conversations.get_mut(to)?.in_flight.remove(id)
     }
 
     /// Asks again after a pause of the whole conversation.
-    pub(crate) fn again(&mut self, to: &str, id: &str, rejection: &ServerError, now: Instant) {
+    pub(crate) fn retry(&mut self, to: &str, id: &str, rejection: &ServerError, now: Instant) {
         self.push(to, id);
-        if let Some(to) = self.name(to) {
+        if let Some(to) = self.shared_key(to) {
             self.pause(&to, now, Some(rejection));
         }
     }
 
     /// The conversation gets answers, so its back-off starts anew.
-    pub(crate) fn progress(&mut self, to: &str) {
+    pub(crate) fn reset_backoff(&mut self, to: &str) {
         if let Some(conversation) = self.conversations.get_mut(to) {
             conversation.backoff.reset();
         }
-        self.drop_idle(to);
+        self.remove_if_idle(to);
     }
 
     /// The window has room again for this recipient.
     pub(crate) fn resume(&mut self, to: &str) {
-        if let Some(to) = self.name(to) {
+        if let Some(to) = self.shared_key(to) {
             self.enqueue(&to);
         }
     }
 
     pub(crate) fn clear(&mut self) {
         self.conversations.clear();
-        self.turns.clear();
+        self.scheduler.clear();
     }
 
-    fn name(&self, to: &str) -> Option<Arc<str>> {
+    fn shared_key(&self, to: &str) -> Option<Arc<str>> {
         let (to, _) = self.conversations.get_key_value(to)?;
         Some(Arc::clone(to))
     }
@@ -159,7 +159,7 @@ impl Questions {
     fn enqueue(&mut self, to: &Arc<str>) {
         let conversation = self.conversations.get(to);
         if conversation.is_some_and(Conversation::has_next) {
-            self.turns.enqueue(to);
+            self.scheduler.enqueue(to);
         }
     }
 
@@ -173,28 +173,31 @@ impl Questions {
         }
         conversation.paused = true;
         let hint = rejection.and_then(|rejection| rejection.retry_after);
-        let pause = conversation.backoff.pause().max(hint.unwrap_or_default());
-        self.turns.pause(to, now + pause);
+        let delay = conversation
+            .backoff
+            .next_delay()
+            .max(hint.unwrap_or_default());
+        self.scheduler.pause(to, now + delay);
     }
 
     /// Ends the pauses whose time is over.
-    fn wake(&mut self, now: Instant) {
-        while let Some(to) = self.turns.wake(now) {
+    fn resume_due(&mut self, now: Instant) {
+        while let Some(to) = self.scheduler.pop_due(now) {
             if let Some(conversation) = self.conversations.get_mut(&to) {
                 conversation.paused = false;
             }
             self.enqueue(&to);
-            self.drop_idle(&to);
+            self.remove_if_idle(&to);
         }
     }
 
-    fn drop_idle(&mut self, to: &str) {
-        let idle = |conversation: &Conversation| {
-            conversation.waiting.is_empty()
-                && conversation.on_their_way.is_empty()
+    fn remove_if_idle(&mut self, to: &str) {
+        let is_idle = |conversation: &Conversation| {
+            conversation.queued.is_empty()
+                && conversation.in_flight.is_empty()
                 && !conversation.paused
         };
-        if self.conversations.get(to).is_some_and(idle) {
+        if self.conversations.get(to).is_some_and(is_idle) {
             self.conversations.remove(to);
         }
     }

@@ -30,15 +30,15 @@ impl Stream for Entries {
 /// Signals of other people, as far as the caller reads them in time. The stream ends with the client. If a client has several of
 /// these streams, each signal goes to only one of them.
 #[derive(Clone, Debug)]
-pub struct Signals(pub(crate) Arc<Mutex<mpsc::Receiver<Box<EphemeralEvent>>>>);
+pub struct EphemeralEvents(pub(crate) Arc<Mutex<mpsc::Receiver<Box<EphemeralEvent>>>>);
 
-impl Stream for Signals {
+impl Stream for EphemeralEvents {
     type Item = EphemeralEvent;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<EphemeralEvent>> {
-        let mut signals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let signal = signals.poll_recv(context);
-        signal.map(|signal| signal.map(|signal| *signal))
+        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let event = events.poll_recv(context);
+        event.map(|event| event.map(|event| *event))
     }
 }
 

@@ -18,13 +18,13 @@ const MEMORY_MAX: u64 = 512 << 20;
 
 /// The media type that a file's name says.
 pub(crate) fn media_type(path: &Path) -> &'static str {
-    let known = mime_guess::from_path(path).first_raw();
+    let guess = mime_guess::from_path(path).first_raw();
     let is_amr = || {
         path.extension()
             .is_some_and(|it| it.eq_ignore_ascii_case("amr"))
     };
-    match known {
-        Some(known) => known,
+    match guess {
+        Some(guess) => guess,
         // Voice memos of older phones.
         None if is_amr() => "audio/amr",
         None => "application/octet-stream",
@@ -33,7 +33,7 @@ pub(crate) fn media_type(path: &Path) -> &'static str {
 
 /// A small picture of a large one.
 #[derive(Default)]
-pub(crate) struct Preview {
+pub(crate) struct Thumbnail {
     pub(crate) jpeg: Vec<u8>,
     /// The size of the large picture when it is upright, in pixels.
     pub(crate) width: u32,
@@ -41,13 +41,13 @@ pub(crate) struct Preview {
 }
 
 /// The preview is empty if the file is no picture that can be read.
-pub(crate) async fn of(path: &Path) -> Preview {
+pub(crate) async fn generate(path: &Path) -> Thumbnail {
     let path = path.to_owned();
-    let made = tokio::task::spawn_blocking(move || make(&path)).await;
-    made.ok().and_then(Result::ok).unwrap_or_default()
+    let result = tokio::task::spawn_blocking(move || generate_blocking(&path)).await;
+    result.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-fn make(path: &Path) -> Result<Preview, ImageError> {
+fn generate_blocking(path: &Path) -> Result<Thumbnail, ImageError> {
     let mut reader = ImageReader::open(path)?.with_guessed_format()?;
     let mut limits = Limits::default();
     limits.max_image_width = Some(SIDE_MAX);
@@ -58,29 +58,29 @@ fn make(path: &Path) -> Result<Preview, ImageError> {
     // Decoders do not count the picture itself.
     limits.reserve(decoder.total_bytes())?;
     let orientation = decoder.orientation()?;
-    let mut picture = DynamicImage::from_decoder(decoder)?;
-    picture.apply_orientation(orientation);
-    Ok(Preview {
-        jpeg: encode(&picture.thumbnail(PIXELS_MAX, PIXELS_MAX).into_rgb8())?,
-        width: picture.width(),
-        height: picture.height(),
+    let mut source = DynamicImage::from_decoder(decoder)?;
+    source.apply_orientation(orientation);
+    Ok(Thumbnail {
+        jpeg: encode(&source.thumbnail(PIXELS_MAX, PIXELS_MAX).into_rgb8())?,
+        width: source.width(),
+        height: source.height(),
     })
 }
 
-fn encode(picture: &RgbImage) -> Result<Vec<u8>, ImageError> {
-    let mut preview = Cursor::new(Vec::new());
-    picture.write_with_encoder(JpegEncoder::new_with_quality(&mut preview, QUALITY))?;
-    Ok(preview.into_inner())
+fn encode(pixels: &RgbImage) -> Result<Vec<u8>, ImageError> {
+    let mut buffer = Cursor::new(Vec::new());
+    pixels.write_with_encoder(JpegEncoder::new_with_quality(&mut buffer, QUALITY))?;
+    Ok(buffer.into_inner())
 }
 
 /// What apps show for a film, or a picture that cannot be decoded here, until they have the whole: four blurred colours. They follow from
 /// the file's SHA-256, so that it always looks the same.
 pub(crate) fn placeholder(digest: &[u8]) -> Vec<u8> {
     // Neither black nor white.
-    let colour = |at: usize| digest.get(at).map_or(128, |byte| 64 + byte / 2);
+    let color = |index: usize| digest.get(index).map_or(128, |byte| 64 + byte / 2);
     let corners = RgbImage::from_fn(2, 2, |x, y| {
         let first = 3 * (2 * y + x) as usize;
-        Rgb([first, first + 1, first + 2].map(colour))
+        Rgb([first, first + 1, first + 2].map(color))
     });
     let side = PLACEHOLDER_PIXELS;
     let blurred = imageops::resize(&corners, side, side, FilterType::Triangle);
@@ -94,8 +94,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_phones_have_their_media_types() {
-        for (name, kind) in [
+    fn detects_media_types_of_phone_files() {
+        for (name, expected) in [
             ("IMG_1.HEIC", "image/heic"),
             ("IMG_2.MOV", "video/quicktime"),
             ("memo.m4a", "audio/m4a"),
@@ -103,51 +103,54 @@ mod tests {
             ("photo.jpg", "image/jpeg"),
             ("notes", "application/octet-stream"),
         ] {
-            assert_eq!(media_type(Path::new(name)), kind);
+            assert_eq!(media_type(Path::new(name)), expected);
         }
     }
 
     /// Goal: a preview is upright, and does not say where the photograph was taken. Method: a photograph that the camera has stored on its
     /// side, with the place.
     #[tokio::test]
-    async fn a_photograph_is_upright_and_tells_no_place() {
+    async fn applies_orientation_and_strips_exif() {
         let path = concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../chaos-tests/photos/coffee.jpg"
         );
-        let has_exif = |bytes: &[u8]| bytes.windows(4).any(|four| four == b"Exif");
+        let has_exif = |bytes: &[u8]| bytes.windows(4).any(|window| window == b"Exif");
         assert!(has_exif(&std::fs::read(path).unwrap()));
-        let preview = of(Path::new(path)).await;
-        assert!(preview.width > preview.height);
-        let preview = preview.jpeg;
-        assert!(!has_exif(&preview) && preview.len() < 20_000);
-        let preview = image::load_from_memory(&preview).unwrap();
-        assert_eq!((preview.width(), preview.height()), (256, 171));
+        let thumbnail = generate(Path::new(path)).await;
+        assert!(thumbnail.width > thumbnail.height);
+        let thumbnail = thumbnail.jpeg;
+        assert!(!has_exif(&thumbnail) && thumbnail.len() < 20_000);
+        let thumbnail = image::load_from_memory(&thumbnail).unwrap();
+        assert_eq!((thumbnail.width(), thumbnail.height()), (256, 171));
     }
 
     /// Goal: a small file cannot take all memory. Method: a PNG of 57 bytes that announces 30,000 times 30,000 pixels, 7.2 GB.
     #[test]
-    fn a_huge_picture_is_rejected_before_it_is_decoded() {
+    fn rejects_decompression_bomb() {
         let bomb =
             b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR\0\0\x75\x30\0\0\x75\x30\x10\x06\0\0\0\x36\xb7\x24\xf9\
             \0\0\0\x0cIDAT\x78\x9c\x63\x60\xa0\x3d\0\0\0\x64\0\x01\x86\x64\x3c\x35";
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("bomb.png");
         std::fs::write(&path, bomb).unwrap();
-        assert!(matches!(make(&path), Err(ImageError::Limits(_))));
+        assert!(matches!(
+            generate_blocking(&path),
+            Err(ImageError::Limits(_))
+        ));
     }
 
     #[tokio::test]
-    async fn a_picture_becomes_small_and_other_files_have_none() {
+    async fn downscales_images_and_skips_other_files() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("picture.png");
         DynamicImage::new_rgb8(1000, 500).save(&path).unwrap();
-        let preview = of(&path).await;
-        assert_eq!((preview.width, preview.height), (1000, 500));
-        let preview = image::load_from_memory(&preview.jpeg).unwrap();
-        assert_eq!((preview.width(), preview.height()), (256, 128));
+        let thumbnail = generate(&path).await;
+        assert_eq!((thumbnail.width, thumbnail.height), (1000, 500));
+        let thumbnail = image::load_from_memory(&thumbnail.jpeg).unwrap();
+        assert_eq!((thumbnail.width(), thumbnail.height()), (256, 128));
         std::fs::write(&path, "text").unwrap();
-        assert!(of(&path).await.jpeg.is_empty());
+        assert!(generate(&path).await.jpeg.is_empty());
         let placeholder = image::load_from_memory(&placeholder(&[7; 32])).unwrap();
         assert_eq!(placeholder.width(), PLACEHOLDER_PIXELS);
     }

@@ -23,7 +23,7 @@ const SERVERS_MAX: usize = 64;
 
 /// Why a client has no certificate authorities to trust.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NoAuthorities {
+pub(crate) enum CaLoadError {
     #[error("no certificate authorities in {}: {reason}", path.display())]
     File { path: PathBuf, reason: String },
     #[error(
@@ -41,7 +41,7 @@ pub(crate) enum NoAuthorities {
     reason = "ring has no post-quantum algorithms yet; see docs/decisions/dependencies.md"
 )]
 #[must_use]
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         kx_groups: vec![kx_group::X25519, kx_group::SECP256R1],
         ..ring::default_provider()
@@ -63,13 +63,13 @@ pub enum Trust {
 
 /// The check of servers' certificates. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Authorities {
+pub(crate) struct TlsVerifier {
     verifier: Arc<dyn ServerCertVerifier>,
     /// The endpoint of each server. It keeps the server's tickets, with which the next connection costs less.
     endpoints: Arc<Mutex<BTreeMap<String, Endpoint>>>,
 }
 
-impl From<Arc<dyn ServerCertVerifier>> for Authorities {
+impl From<Arc<dyn ServerCertVerifier>> for TlsVerifier {
     fn from(verifier: Arc<dyn ServerCertVerifier>) -> Self {
         Self {
             verifier,
@@ -78,42 +78,43 @@ impl From<Arc<dyn ServerCertVerifier>> for Authorities {
     }
 }
 
-impl Authorities {
+impl TlsVerifier {
     /// Reads the authorities that are trusted.
-    pub(crate) fn load(trust: &Trust) -> Result<Self, NoAuthorities> {
+    pub(crate) fn load(trust: &Trust) -> Result<Self, CaLoadError> {
         // tonic takes the process's default. If the program has set one, it stays.
-        drop(Arc::unwrap_or_clone(provider()).install_default());
+        drop(Arc::unwrap_or_clone(crypto_provider()).install_default());
         // Shared, because a program may have thousands of clients, and the system's list takes about 100 kB.
-        static SYSTEM: LazyLock<Option<Authorities>> = LazyLock::new(|| {
+        static SYSTEM: LazyLock<Option<TlsVerifier>> = LazyLock::new(|| {
             let certificates = rustls_native_certs::load_native_certs().certs;
-            Authorities::new(certificates)
+            TlsVerifier::new(certificates)
         });
         let path = match trust {
-            Trust::System => return SYSTEM.clone().ok_or(NoAuthorities::System),
+            Trust::System => return SYSTEM.clone().ok_or(CaLoadError::System),
             Trust::File(path) => path,
             Trust::Verifier(verifier) => return Ok(Arc::clone(verifier).into()),
         };
-        let failed = |reason: String| NoAuthorities::File {
+        let failed = |reason: String| CaLoadError::File {
             path: path.to_owned(),
             reason,
         };
         let certificates: Result<Vec<_>, _> =
             CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
         let certificates = certificates.map_err(|error| failed(error.to_string()))?;
-        let authorities = Self::new(certificates.clone())
+        let ca_verifier = Self::new(certificates.clone())
             .ok_or_else(|| failed("there is no valid certificate".to_owned()))?;
-        let listed: Arc<dyn ServerCertVerifier> = Arc::new(Listed {
+        let pinned: Arc<dyn ServerCertVerifier> = Arc::new(PinnedVerifier {
             certificates,
-            authorities: authorities.verifier,
+            fallback: ca_verifier.verifier,
         });
-        Ok(listed.into())
+        Ok(pinned.into())
     }
 
     /// `None` if no certificate is valid.
     fn new(certificates: Vec<CertificateDer<'static>>) -> Option<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto_provider());
         let verifier: Arc<dyn ServerCertVerifier> = verifier.build().ok()?;
         Some(verifier.into())
     }
@@ -121,12 +122,12 @@ impl Authorities {
 
 /// The check for a file: see [`Trust::File`].
 #[derive(Debug)]
-struct Listed {
+struct PinnedVerifier {
     certificates: Vec<CertificateDer<'static>>,
-    authorities: Arc<dyn ServerCertVerifier>,
+    fallback: Arc<dyn ServerCertVerifier>,
 }
 
-impl ServerCertVerifier for Listed {
+impl ServerCertVerifier for PinnedVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -135,11 +136,11 @@ impl ServerCertVerifier for Listed {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.certificates.iter().any(|listed| listed == end_entity) {
+        if self.certificates.iter().any(|pinned| pinned == end_entity) {
             return Ok(ServerCertVerified::assertion());
         }
-        let authorities = &self.authorities;
-        authorities.verify_server_cert(end_entity, intermediates, name, ocsp, now)
+        let fallback = &self.fallback;
+        fallback.verify_server_cert(end_entity, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -148,8 +149,8 @@ impl ServerCertVerifier for Listed {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let authorities = &self.authorities;
-        authorities.verify_tls12_signature(message, certificate, signature)
+        let fallback = &self.fallback;
+        fallback.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -158,41 +159,41 @@ impl ServerCertVerifier for Listed {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let authorities = &self.authorities;
-        authorities.verify_tls13_signature(message, certificate, signature)
+        let fallback = &self.fallback;
+        fallback.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.authorities.supported_verify_schemes()
+        self.fallback.supported_verify_schemes()
     }
 }
 
 /// The endpoint of a server's URL. Without `authorities` only `http://` servers can be reached.
 pub(crate) fn endpoint(
     server: &str,
-    authorities: Option<&Authorities>,
+    tls: Option<&TlsVerifier>,
 ) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = || Endpoint::from_shared(server.to_owned());
-    let Some(authorities) = authorities else {
+    let Some(tls) = tls else {
         return endpoint();
     };
-    let known = authorities.endpoints.lock();
-    let mut known = known.unwrap_or_else(PoisonError::into_inner);
-    if let Some(known) = known.get(server) {
-        return Ok(known.clone());
+    let cached = tls.endpoints.lock();
+    let mut cached = cached.unwrap_or_else(PoisonError::into_inner);
+    if let Some(cached) = cached.get(server) {
+        return Ok(cached.clone());
     }
     let config = ClientTlsConfig::new().timeout(HANDSHAKE_TIMEOUT);
-    let verifier = Arc::clone(&authorities.verifier);
+    let verifier = Arc::clone(&tls.verifier);
     let endpoint = endpoint()?.tls_config_with_verifier(config, verifier)?;
-    if known.len() == SERVERS_MAX {
-        known.clear();
+    if cached.len() == SERVERS_MAX {
+        cached.clear();
     }
-    known.insert(server.to_owned(), endpoint.clone());
+    cached.insert(server.to_owned(), endpoint.clone());
     Ok(endpoint)
 }
 
 /// Whether a handshake failed because the server does not use TLS.
-pub(crate) fn is_unencrypted(error: &(dyn std::error::Error + 'static)) -> bool {
+pub(crate) fn is_plaintext_server(error: &(dyn std::error::Error + 'static)) -> bool {
     let error = error
         .downcast_ref::<io::Error>()
         .and_then(io::Error::get_ref);

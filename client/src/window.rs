@@ -25,7 +25,7 @@ impl Window {
     }
 
     /// Sets the limits from the greeting. 0 for `conversation_max` means no separate limit per conversation.
-    pub(crate) fn limit(&mut self, max: u32, conversation_max: u32) {
+    pub(crate) fn set_limits(&mut self, max: u32, conversation_max: u32) {
         self.max = (max as usize).max(1);
         self.conversation_max = match conversation_max as usize {
             0 => self.max,
@@ -37,32 +37,32 @@ impl Window {
         self.total
     }
 
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.total < self.max
     }
 
-    pub(crate) fn has_room_for(&self, to: &str) -> bool {
-        let on_its_way = self.conversations.get(to).copied().unwrap_or(0);
-        self.has_room() && on_its_way < self.conversation_max
+    pub(crate) fn has_capacity_for(&self, to: &str) -> bool {
+        let in_flight = self.conversations.get(to).copied().unwrap_or(0);
+        self.has_capacity() && in_flight < self.conversation_max
     }
 
-    pub(crate) fn sent(&mut self, to: &str) {
+    pub(crate) fn record_send(&mut self, to: &str) {
         self.total += 1;
         match self.conversations.get_mut(to) {
-            Some(on_its_way) => *on_its_way += 1,
+            Some(in_flight) => *in_flight += 1,
             None => {
                 self.conversations.insert(to.into(), 1);
             }
         }
     }
 
-    pub(crate) fn answered(&mut self, to: &str) {
-        let Some(on_its_way) = self.conversations.get_mut(to) else {
+    pub(crate) fn record_response(&mut self, to: &str) {
+        let Some(in_flight) = self.conversations.get_mut(to) else {
             return;
         };
         self.total -= 1;
-        *on_its_way -= 1;
-        if *on_its_way == 0 {
+        *in_flight -= 1;
+        if *in_flight == 0 {
             self.conversations.remove(to);
         }
     }

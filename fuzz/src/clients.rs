@@ -3,11 +3,11 @@
 use axum::body::Body;
 use bytes::{BufMut as _, Bytes};
 use prost::Message as _;
-use roost_base::auth::{AdminToken, admin_is_welcome};
-use roost_base::types::{UserId, check_device_name, check_message_id};
+use roost_base::auth::{AdminToken, is_valid_admin_token};
+use roost_base::types::{UserId, validate_device_name, validate_message_id};
 use roost_messaging::accounts::phone;
 use roost_proto::codec::SmallBuffers;
-use roost_proto::status::{error_in, with_error};
+use roost_proto::status::{decode_error, with_error};
 use roost_proto::v1::client_frame::Frame;
 use roost_proto::v1::{
     Ack, Attach, ClientFrame, Cursor, Error, Hello, Kind, Ping, ReadMark, ReceiptAck, Send,
@@ -17,7 +17,7 @@ use roost_proto::{accounts, admin};
 use tonic::codec::{Codec as _, Streaming};
 use tonic::{Code, Status};
 
-use crate::{block_on, returns};
+use crate::{assert_round_trip, block_on};
 
 /// The limit for a frame in bytes. The node's limit is larger, and would never be reached here.
 const FRAME_BYTES_MAX: usize = 1024;
@@ -36,7 +36,7 @@ pub(crate) fn frames(input: &[u8]) {
             assert!(length <= FRAME_BYTES_MAX, "a frame above the limit");
             let (message, next) = message.split_at(length);
             assert_eq!(ClientFrame::decode(message).as_ref(), Ok(&frame));
-            returns::<ClientFrame>(message);
+            assert_round_trip::<ClientFrame>(message);
             rest = next;
         }
     });
@@ -85,13 +85,13 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
         Frame::Read(read),
         Frame::ReceiptAck(ReceiptAck { revision: 4 }),
     ];
-    let framed = frames.map(|frame| framed(&ClientFrame { frame: Some(frame) }));
+    let framed = frames.map(|frame| encode_frame(&ClientFrame { frame: Some(frame) }));
     let session = framed.concat();
     framed.into_iter().chain([session]).collect()
 }
 
 /// A message with gRPC's header.
-fn framed(message: &ClientFrame) -> Vec<u8> {
+fn encode_frame(message: &ClientFrame) -> Vec<u8> {
     let mut bytes = vec![0];
     bytes.put_u32(u32::try_from(message.encoded_len()).expect("seeds are short"));
     bytes.extend(message.encode_to_vec());
@@ -99,18 +99,18 @@ fn framed(message: &ClientFrame) -> Vec<u8> {
 }
 
 pub(crate) fn requests(input: &[u8]) {
-    returns::<accounts::RequestPinRequest>(input);
-    returns::<accounts::VerifyPinRequest>(input);
-    returns::<accounts::LinkDeviceRequest>(input);
-    returns::<accounts::RenameDeviceRequest>(input);
-    returns::<accounts::SetBlockedRequest>(input);
-    returns::<admin::AddDeviceRequest>(input);
-    returns::<admin::SuspendAccountRequest>(input);
+    assert_round_trip::<accounts::RequestPinRequest>(input);
+    assert_round_trip::<accounts::VerifyPinRequest>(input);
+    assert_round_trip::<accounts::LinkDeviceRequest>(input);
+    assert_round_trip::<accounts::RenameDeviceRequest>(input);
+    assert_round_trip::<accounts::SetBlockedRequest>(input);
+    assert_round_trip::<admin::AddDeviceRequest>(input);
+    assert_round_trip::<admin::SuspendAccountRequest>(input);
 }
 
 pub(crate) fn requests_seeds() -> Vec<Vec<u8>> {
     // All of these requests begin with texts, and have few other fields.
-    let texts = admin::AddDeviceRequest {
+    let add_device = admin::AddDeviceRequest {
         user: "+4915100000001".to_owned(),
         name: "phone".to_owned(),
         ..Default::default()
@@ -119,15 +119,15 @@ pub(crate) fn requests_seeds() -> Vec<Vec<u8>> {
         blocked: true,
         ..Default::default()
     };
-    vec![texts.encode_to_vec(), blocked.encode_to_vec()]
+    vec![add_device.encode_to_vec(), blocked.encode_to_vec()]
 }
 
 pub(crate) fn status(input: &[u8]) {
     let details = Bytes::copy_from_slice(input);
     let status = Status::with_details(Code::Unavailable, "a message", details);
-    if let Some(error) = error_in(&status) {
-        let again = error_in(&with_error(Code::Unavailable, &error));
-        assert_eq!(again, Some(error));
+    if let Some(error) = decode_error(&status) {
+        let decoded = decode_error(&with_error(Code::Unavailable, &error));
+        assert_eq!(decoded, Some(error));
     }
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn authorization(input: &[u8]) {
         return;
     };
     let (token, hash) = (token(), token().hash());
-    if admin_is_welcome(Some(text), hash.as_bytes()) {
+    if is_valid_admin_token(Some(text), hash.as_bytes()) {
         let last = text.split_whitespace().last();
         assert_eq!(last, Some(&*token.reveal()), "another token is accepted");
     }
@@ -176,9 +176,9 @@ pub(crate) fn names(input: &[u8]) {
     };
     if let Ok(user) = UserId::parse(text) {
         assert_eq!(user.as_str(), text);
-        assert!(check_message_id(text).is_ok(), "a user id holds no NUL");
+        assert!(validate_message_id(text).is_ok(), "a user id holds no NUL");
     }
-    assert!(check_device_name(text).is_err() || !text.contains('/'));
+    assert!(validate_device_name(text).is_err() || !text.contains('/'));
     if let Some(user) = phone::parse(text, None) {
         assert_eq!(phone::parse(user.as_str(), None).as_ref(), Some(&user));
     }

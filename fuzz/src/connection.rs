@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use roost_cluster::listener::http2::Http2;
-use roost_cluster::listener::{Bounds, Listener};
+use roost_cluster::listener::http2::Http2Server;
+use roost_cluster::listener::{Listener, ListenerLimits};
 use roost_cluster::tls::development::SelfSigned;
 use roost_cluster::tls::public::Certificate;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -18,7 +18,7 @@ use tonic::service::Routes;
 use crate::block_on;
 
 /// A connection that is still open after this time hangs.
-const CLOSED_WITHIN: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 thread_local! {
     /// The ports without and with TLS.
@@ -37,7 +37,7 @@ pub(crate) fn read(input: &[u8]) {
                 let _ = stream.shutdown().await;
                 let _ = stream.read_to_end(&mut Vec::new()).await;
             };
-            let closed = tokio::time::timeout(CLOSED_WITHIN, exchange).await;
+            let closed = tokio::time::timeout(CLOSE_TIMEOUT, exchange).await;
             assert!(closed.is_ok(), "the connection stays open");
         }
     });
@@ -46,23 +46,23 @@ pub(crate) fn read(input: &[u8]) {
 async fn serve() -> [SocketAddr; 2] {
     let directory = tempfile::tempdir().expect("a directory");
     let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
-    let made = SelfSigned::generate().expect("a certificate");
-    std::fs::write(&certificate, made.certificate).expect("written");
-    std::fs::write(&key, made.key).expect("written");
+    let generated = SelfSigned::generate().expect("a certificate");
+    std::fs::write(&certificate, generated.certificate).expect("written");
+    std::fs::write(&key, generated.key).expect("written");
     let certificate = Certificate::load(certificate, key, &[])
         .await
         .expect("loaded");
     [None, Some(certificate.server_config(&["h2"]))].map(|tls| {
-        let bounds = Bounds {
+        let limits = ListenerLimits {
             connections_max: 100,
-            first_request_within: CLOSED_WITHIN * 2,
+            first_request_timeout: CLOSE_TIMEOUT * 2,
         };
-        let listener = Listener::bind("client", ([127, 0, 0, 1], 0).into(), bounds);
+        let listener = Listener::bind("client", ([127, 0, 0, 1], 0).into(), limits);
         let listener = listener.expect("a free port");
         let address = listener.address().expect("an address");
         let mut builder = Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new());
-        let server = Http2::new(builder, Routes::default(), tls, CancellationToken::new());
+        let server = Http2Server::new(builder, Routes::default(), tls, CancellationToken::new());
         tokio::spawn(server.serve(listener));
         address
     })
@@ -87,19 +87,20 @@ fn http2() -> Vec<u8> {
 /// A ClientHello of TLS 1.3 (RFC 8446, section 4.1.2).
 fn client_hello() -> Vec<u8> {
     /// A list after its length, which has `length_bytes`.
-    fn list(length_bytes: usize, content: &[u8]) -> Vec<u8> {
+    fn length_prefixed(length_bytes: usize, content: &[u8]) -> Vec<u8> {
         let length = (content.len() as u32).to_be_bytes();
         [&length[4 - length_bytes..], content].concat()
     }
-    let extension =
-        |kind: u16, content: &[u8]| [&kind.to_be_bytes()[..], &list(2, content)].concat();
-    let key_share = [&[0, 29][..], &list(2, &[9; 32])].concat();
+    let extension = |kind: u16, content: &[u8]| {
+        [&kind.to_be_bytes()[..], &length_prefixed(2, content)].concat()
+    };
+    let key_share = [&[0, 29][..], &length_prefixed(2, &[9; 32])].concat();
     let extensions = [
-        extension(43, &list(1, &[3, 4])),
-        extension(10, &list(2, &[0, 29])),
-        extension(13, &list(2, &[4, 3, 8, 4])),
-        extension(16, &list(2, &list(1, b"h2"))),
-        extension(51, &list(2, &key_share)),
+        extension(43, &length_prefixed(1, &[3, 4])),
+        extension(10, &length_prefixed(2, &[0, 29])),
+        extension(13, &length_prefixed(2, &[4, 3, 8, 4])),
+        extension(16, &length_prefixed(2, &length_prefixed(1, b"h2"))),
+        extension(51, &length_prefixed(2, &key_share)),
     ]
     .concat();
     // Version, random bytes, no session, one cipher suite, no compression.
@@ -107,11 +108,11 @@ fn client_hello() -> Vec<u8> {
         &[3, 3][..],
         &[7; 32],
         &[0],
-        &list(2, &[0x13, 1]),
-        &list(1, &[0]),
-        &list(2, &extensions),
+        &length_prefixed(2, &[0x13, 1]),
+        &length_prefixed(1, &[0]),
+        &length_prefixed(2, &extensions),
     ]
     .concat();
-    let handshake = [&[1][..], &list(3, &hello)].concat();
-    [&[22, 3, 1][..], &list(2, &handshake)].concat()
+    let handshake = [&[1][..], &length_prefixed(3, &hello)].concat();
+    [&[22, 3, 1][..], &length_prefixed(2, &handshake)].concat()
 }

@@ -12,7 +12,7 @@ thread_local! {
 }
 
 /// A file with this content, in a directory of this thread.
-fn file(name: &str, content: &[u8]) -> PathBuf {
+fn write_file(name: &str, content: &[u8]) -> PathBuf {
     let path = DIRECTORY.with(|directory| directory.path().join(name));
     let directory = path.parent().expect("it is in a directory");
     fs::create_dir_all(directory).expect("the directory can be written");
@@ -21,30 +21,30 @@ fn file(name: &str, content: &[u8]) -> PathBuf {
 }
 
 pub(crate) fn config(input: &[u8]) {
-    let load = |content: &[u8]| Config::load(Some(&file("roost.toml", content)), [], []);
+    let load = |content: &[u8]| Config::load(Some(&write_file("roost.toml", content)), [], []);
     if let Ok(config) = load(input) {
         let dumped = config.dump();
-        let again = load(dumped.as_bytes()).expect("a dumped config is valid");
-        assert_eq!(again.dump(), dumped);
+        let reloaded = load(dumped.as_bytes()).expect("a dumped config is valid");
+        assert_eq!(reloaded.dump(), dumped);
     }
 }
 
 pub(crate) fn config_seeds() -> Vec<Vec<u8>> {
-    let some = "name = \"a\"\n[raft]\nelection_ms = 500\n[listen]\nclient = \"127.0.0.1:7400\"\n\
+    let partial = "name = \"a\"\n[raft]\nelection_timeout_ms = 500\n[listen]\nclient = \"127.0.0.1:7400\"\n\
                 [cluster]\ninitial_nodes = [\"a:7500\", \"b:7500\"]\n";
-    let all = Config::default().dump();
-    vec![some.as_bytes().to_vec(), all.into_bytes()]
+    let complete = Config::default().dump();
+    vec![partial.as_bytes().to_vec(), complete.into_bytes()]
 }
 
 pub(crate) fn credentials(input: &[u8]) {
     let load = |content: &[u8]| {
-        let path = file("bob/phone.json", content);
+        let path = write_file("bob/phone.json", content);
         let directory = path.ancestors().nth(2).expect("it is two levels down");
         Credentials::load(directory, "bob", Some("phone"))
     };
     if let Ok(credentials) = load(input) {
         let text = serde_json::to_vec(&credentials).expect("it has only texts and a number");
-        assert!(load(&text).is_ok_and(|again| again == credentials));
+        assert!(load(&text).is_ok_and(|reloaded| reloaded == credentials));
     }
 }
 
@@ -60,13 +60,13 @@ pub(crate) fn credentials_seeds() -> Vec<Vec<u8>> {
 
 /// The input is a write-ahead log and a manifest.
 pub(crate) fn log_headers(input: &[u8]) {
-    let files = ["db/000001.log", "db/MANIFEST-000002"].map(|name| file(name, input));
+    let files = ["db/000001.log", "db/MANIFEST-000002"].map(|name| write_file(name, input));
     let directory = files[0].parent().expect("it is in a directory");
     roost_cluster::rocks::fuzzing::log_headers(directory)
         .expect("the files can be read and written");
     for path in &files {
-        let now = fs::read(path).expect("it was written above");
-        assert!(now == input, "{} has changed", path.display());
+        let content = fs::read(path).expect("it was written above");
+        assert!(content == input, "{} has changed", path.display());
     }
 }
 

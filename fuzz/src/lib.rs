@@ -113,9 +113,9 @@ fn block_on<F: Future>(future: F) -> F::Output {
 ///
 /// # Panics
 /// When the message changes if it is encoded and decoded again.
-fn returns<M: prost::Message + Default + PartialEq>(bytes: &[u8]) {
+fn assert_round_trip<M: prost::Message + Default + PartialEq>(bytes: &[u8]) {
     if let Ok(message) = M::decode(bytes) {
-        let again = M::decode(&message.encode_to_vec()[..]).expect("it was just encoded");
-        assert!(again == message, "the message changes");
+        let decoded = M::decode(&message.encode_to_vec()[..]).expect("it was just encoded");
+        assert!(decoded == message, "the message changes");
     }
 }

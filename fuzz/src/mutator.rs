@@ -11,7 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 /// The longest input in bytes.
 const INPUT_BYTES_MAX: usize = 4096;
 /// Bytes at which decoders change their mind: ends of ranges, of lengths and of varints.
-const SPECIAL: [u8; 8] = [0, 1, 0x0a, 0x12, 0x7f, 0x80, 0xfe, 0xff];
+const BOUNDARY_BYTES: [u8; 8] = [0, 1, 0x0a, 0x12, 0x7f, 0x80, 0xfe, 0xff];
 
 thread_local! {
     static PANICS: Cell<u32> = const { Cell::new(0) };
@@ -22,19 +22,19 @@ thread_local! {
 /// # Panics
 /// When the target panics, also in a task. The input is printed before.
 pub(crate) fn play(name: &str, read: fn(&[u8]), seeds: &[Vec<u8>], inputs: u32) {
-    count_panics();
+    install_panic_counter();
     assert!(!seeds.is_empty(), "{name} has no seeds");
     for seed in seeds {
-        try_input(name, read, seed);
+        run_input(name, read, seed);
     }
     let mut rng = SmallRng::seed_from_u64(1 + run_seed());
     for _ in 0..inputs {
         let mut input = pick(seeds, &mut rng).clone();
         for _ in 0..rng.random_range(1..=4) {
-            change(&mut input, pick(seeds, &mut rng), &mut rng);
+            mutate(&mut input, pick(seeds, &mut rng), &mut rng);
         }
         input.truncate(INPUT_BYTES_MAX);
-        try_input(name, read, &input);
+        run_input(name, read, &input);
     }
 }
 
@@ -49,7 +49,7 @@ fn pick<'s>(seeds: &'s [Vec<u8>], rng: &mut SmallRng) -> &'s Vec<u8> {
 
 /// A panic in a task reaches only the task's handle, so it is counted by a hook. The runtime of a target runs all tasks in the
 /// thread of the test.
-fn count_panics() {
+fn install_panic_counter() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let default = panic::take_hook();
@@ -60,7 +60,7 @@ fn count_panics() {
     });
 }
 
-fn try_input(name: &str, read: fn(&[u8]), input: &[u8]) {
+fn run_input(name: &str, read: fn(&[u8]), input: &[u8]) {
     let panicked = panic::catch_unwind(|| read(input)).is_err();
     let panics = PANICS.with(Cell::take);
     assert!(
@@ -71,18 +71,20 @@ fn try_input(name: &str, read: fn(&[u8]), input: &[u8]) {
 }
 
 /// Changes an input in one place.
-fn change(input: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
-    let at = rng.random_range(0..=input.len());
-    let end = rng.random_range(at..=input.len().min(at + 16));
+fn mutate(input: &mut Vec<u8>, other: &[u8], rng: &mut SmallRng) {
+    let start = rng.random_range(0..=input.len());
+    let end = rng.random_range(start..=input.len().min(start + 16));
     match rng.random_range(0..6) {
-        0 if at < input.len() => input[at] ^= 1 << rng.random_range(0..8),
-        1 if at < input.len() => input[at] = SPECIAL[rng.random_range(0..SPECIAL.len())],
-        2 => drop(input.drain(at..end)),
-        3 => input.extend_from_within(at..end),
-        4 => drop(input.splice(at..end, [0xff; 8])),
+        0 if start < input.len() => input[start] ^= 1 << rng.random_range(0..8),
+        1 if start < input.len() => {
+            input[start] = BOUNDARY_BYTES[rng.random_range(0..BOUNDARY_BYTES.len())]
+        }
+        2 => drop(input.drain(start..end)),
+        3 => input.extend_from_within(start..end),
+        4 => drop(input.splice(start..end, [0xff; 8])),
         _ => {
             let from = rng.random_range(0..=other.len());
-            input.truncate(at);
+            input.truncate(start);
             input.extend_from_slice(&other[from..]);
         }
     }

@@ -15,16 +15,16 @@ use roost_proto::peer::{
 };
 use roost_proto::storage::SyncCount;
 
-use crate::{block_on, returns};
+use crate::{assert_round_trip, block_on};
 
 pub(crate) fn frames(input: &[u8]) {
-    returns::<Introduction>(input);
-    returns::<SyncCount>(input);
-    returns::<Frame>(input);
+    assert_round_trip::<Introduction>(input);
+    assert_round_trip::<SyncCount>(input);
+    assert_round_trip::<Frame>(input);
     if let Ok(frame) = Frame::decode(input) {
         block_on(roost_cluster::peer::fuzzing::peer_frame(
             frame,
-            Arc::new(Silent),
+            Arc::new(NoopService),
         ));
     }
 }
@@ -69,22 +69,22 @@ pub(crate) fn frames_seeds() -> Vec<Vec<u8>> {
     let messages = messages.map(|message| Message {
         message: Some(message),
     });
-    let alone = messages.iter().map(|message| Frame {
+    let single = messages.iter().map(|message| Frame {
         messages: vec![message.clone()],
     });
-    let together = Frame {
+    let combined = Frame {
         messages: messages.to_vec(),
     };
-    alone
-        .chain([together])
+    single
+        .chain([combined])
         .map(|frame| frame.encode_to_vec())
         .collect()
 }
 
 /// Answers each call with an empty response.
-struct Silent;
+struct NoopService;
 
-impl Service for Silent {
+impl Service for NoopService {
     fn call(&self, _: NodeId, _: Request) -> BoxFuture<'static, Response> {
         async { Response::default() }.boxed()
     }

@@ -8,10 +8,10 @@ use roost_proto::storage::{
     Sender, User,
 };
 use roost_proto::v1::{Envelope, Status};
-use roost_state::storage::keys::{Home, Key, SentId};
+use roost_state::storage::keys::{DedupKey, Home, Key};
 use roost_state::storage::{Column, value};
 
-use crate::returns;
+use crate::assert_round_trip;
 
 const COLUMNS: [Column; 3] = [Column::Node, Column::Log, Column::State];
 
@@ -23,7 +23,7 @@ pub(crate) fn keys(input: &[u8]) {
     let column = COLUMNS[usize::from(*column) % COLUMNS.len()];
     if let Ok(decoded) = Key::decode(column, key) {
         assert_eq!(decoded.column(), column);
-        assert_eq!(decoded.encode(), key, "{} changes", decoded.what());
+        assert_eq!(decoded.encode(), key, "{} changes", decoded.kind_name());
     }
 }
 
@@ -33,22 +33,22 @@ pub(crate) fn keys_seeds() -> Vec<Vec<u8>> {
         generation: 1,
     };
     let (alice, bob) = (UserHash([1; 16]), UserHash([2; 16]));
-    let sent = SentId {
+    let sent = DedupKey {
         day: 20_000,
         sender: alice,
         device: DeviceId(1),
-        part: 2,
+        segment: 2,
         recipient: bob,
         id: "m-1",
     };
     let keys = [
         Key::Replica(ReplicaId(3)),
-        Key::Deleted(Column::State, b"start"),
+        Key::DeletedRange(Column::State, b"start"),
         Key::LogEntry(ReplicaId(3), 9),
         Key::User(home, "alice"),
         Key::Entry(home, "alice", 9),
         Key::Expiry(home, 9, "alice"),
-        Key::SentId(home, sent),
+        Key::DedupEntry(home, sent),
         Key::Sender(home, bob, alice, DeviceId(1)),
         Key::ReceiptIndex(home, "alice", bob, Status::Read),
         Key::OutboxIndex(home, ShardId(2), alice, bob, Status::Delivered),
@@ -65,27 +65,27 @@ pub(crate) fn keys_seeds() -> Vec<Vec<u8>> {
 pub(crate) fn values(input: &[u8]) {
     let (key, payload) = input.split_at(input.len().min(8));
     // Whatever bytes are on the disk.
-    let _ = value::open("value", key, Bytes::copy_from_slice(payload));
+    let _ = value::decode_raw("value", key, Bytes::copy_from_slice(payload));
 
-    let sealed = value::seal(key, payload);
-    let opened = value::open("value", key, sealed.clone()).ok();
+    let sealed = value::encode_raw(key, payload);
+    let opened = value::decode_raw("value", key, sealed.clone()).ok();
     assert_eq!(opened.as_deref(), Some(payload));
-    let mut damaged = sealed.to_vec();
-    let bit = input.len() * 5 % (damaged.len() * 8);
-    damaged[bit / 8] ^= 1 << (bit % 8);
-    let rejected = value::open("value", key, damaged.into());
+    let mut corrupt = sealed.to_vec();
+    let bit = input.len() * 5 % (corrupt.len() * 8);
+    corrupt[bit / 8] ^= 1 << (bit % 8);
+    let rejected = value::decode_raw("value", key, corrupt.into());
     assert!(rejected.is_err(), "a damaged value is accepted");
 
-    returns::<Applied>(payload);
-    returns::<ClusterState>(payload);
-    returns::<Entry>(payload);
-    returns::<LocalReplica>(payload);
-    returns::<NodeIdentity>(payload);
-    returns::<OutboxRow>(payload);
-    returns::<Plan>(payload);
-    returns::<ReceiptRow>(payload);
-    returns::<Sender>(payload);
-    returns::<User>(payload);
+    assert_round_trip::<Applied>(payload);
+    assert_round_trip::<ClusterState>(payload);
+    assert_round_trip::<Entry>(payload);
+    assert_round_trip::<LocalReplica>(payload);
+    assert_round_trip::<NodeIdentity>(payload);
+    assert_round_trip::<OutboxRow>(payload);
+    assert_round_trip::<Plan>(payload);
+    assert_round_trip::<ReceiptRow>(payload);
+    assert_round_trip::<Sender>(payload);
+    assert_round_trip::<User>(payload);
 }
 
 pub(crate) fn values_seeds() -> Vec<Vec<u8>> {
@@ -107,7 +107,7 @@ pub(crate) fn values_seeds() -> Vec<Vec<u8>> {
         ..Entry::default()
     };
     let payloads = [user.encode_to_vec(), entry.encode_to_vec(), Vec::new()];
-    let sealed = value::seal(b"the key!", &payloads[0]).to_vec();
+    let sealed = value::encode_raw(b"the key!", &payloads[0]).to_vec();
     let payloads = payloads.into_iter().chain([sealed]);
     payloads
         .map(|payload| [&b"the key!"[..], &payload].concat())

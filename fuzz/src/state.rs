@@ -10,7 +10,7 @@ use roost_proto::v1::Subscription;
 use roost_state::command_generator;
 use roost_state::meta::MetaShard;
 use roost_state::shard::read::Reader;
-use roost_state::shard::{KnownRows, Machine, Txn};
+use roost_state::shard::{Machine, RowCache, Txn};
 use roost_state::storage::keys::Home;
 use roost_state::storage::memory::MemoryStore;
 use roost_state::storage::{Batch as Writes, Store as _};
@@ -24,7 +24,7 @@ const COMMANDS_MAX: usize = 64;
 const BATCH_MAX: usize = 4;
 
 pub(crate) fn apply(input: &[u8]) {
-    let log = command_generator::log(input, COMMANDS_MAX);
+    let log = command_generator::generate_log(input, COMMANDS_MAX);
     let mut rest = &log[..];
     let batches: Vec<_> =
         std::iter::from_fn(|| command_generator::next_batch(&mut rest, BATCH_MAX)).collect();
@@ -35,37 +35,42 @@ pub(crate) fn apply(input: &[u8]) {
 /// Random bytes are commands, too.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mixed = |seed: u32| {
-        let bytes = (0..1_000_u32).map(|at| ((at + seed).wrapping_mul(0x9e37_79b1) >> 24) as u8);
+        let bytes =
+            (0..1_000_u32).map(|index| ((index + seed).wrapping_mul(0x9e37_79b1) >> 24) as u8);
         bytes.collect()
     };
     [0, 5_000, 70_000].map(mixed).to_vec()
 }
 
 fn check(machine: &impl Machine, batches: &[Batch]) {
-    let (store, mut known) = (MemoryStore::new(), KnownRows::default());
+    let (store, mut cache) = (MemoryStore::new(), RowCache::default());
     for batch in batches {
-        let mut txn = Txn::with_known(&store, HOME, known);
+        let mut txn = Txn::with_cache(&store, HOME, cache);
         let applied = machine.apply(&mut txn, batch).expect("the store is whole");
         assert_eq!(applied.outcomes.len(), batch.commands.len());
         let (writes, rows) = txn.finish();
         store.write(Writes(writes)).expect("the store is whole");
-        known = rows;
+        cache = rows;
     }
-    let again = MemoryStore::new();
+    let unbatched = MemoryStore::new();
     for batch in batches {
         for command in &batch.commands {
-            if !apply_one(machine, &again, batch, command) {
-                let once = digest(&again);
-                apply_one(machine, &again, batch, command);
+            if !apply_one(machine, &unbatched, batch, command) {
+                let first_digest = digest(&unbatched);
+                apply_one(machine, &unbatched, batch, command);
                 assert_eq!(
-                    digest(&again),
-                    once,
+                    digest(&unbatched),
+                    first_digest,
                     "a retry changes the state: {command:?}"
                 );
             }
         }
     }
-    assert_eq!(digest(&store), digest(&again), "batches change the state");
+    assert_eq!(
+        digest(&store),
+        digest(&unbatched),
+        "batches change the state"
+    );
 }
 
 fn digest(store: &MemoryStore) -> u128 {
@@ -81,23 +86,25 @@ fn apply_one(
     batch: &Batch,
     command: &Command,
 ) -> bool {
-    let alone = Batch {
+    let single = Batch {
         commands: vec![command.clone()],
         ..batch.clone()
     };
     let mut txn = Txn::new(store, HOME);
-    let applied = machine.apply(&mut txn, &alone).expect("the store is whole");
+    let applied = machine
+        .apply(&mut txn, &single)
+        .expect("the store is whole");
     let written = store.write(Writes(txn.into_ops()));
     written.expect("the store is whole");
     let mut outcomes = applied.outcomes.into_iter();
     match outcomes.next().and_then(|outcome| outcome.outcome) {
         Some(outcome::Outcome::Done(done)) => {
-            let is_no_retry = match &command.command {
+            let is_repeatable = match &command.command {
                 Some(Kind::SweepIds(_)) => true,
-                Some(Kind::Subscribe(said)) => said.action() == Subscription::Subscribe,
+                Some(Kind::Subscribe(subscribe)) => subscribe.action() == Subscription::Subscribe,
                 _ => false,
             };
-            done.more || is_no_retry
+            done.more || is_repeatable
         }
         Some(outcome::Outcome::Ack(ack)) => ack.more,
         Some(outcome::Outcome::Send(sent)) => {

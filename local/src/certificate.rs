@@ -20,15 +20,15 @@ impl Certificate {
     ///
     /// # Errors
     /// When OpenSSL is not installed or fails.
-    pub fn make(directory: &Path, days: u32) -> Result<Self, Error> {
-        Self::make_for("IP:127.0.0.1,DNS:localhost", directory, days)
+    pub fn generate(directory: &Path, days: u32) -> Result<Self, Error> {
+        Self::generate_for("IP:127.0.0.1,DNS:localhost", directory, days)
     }
 
     /// As [`Certificate::make`], for these names in OpenSSL's format.
     ///
     /// # Errors
     /// As [`Certificate::make`].
-    pub fn make_for(names: &str, directory: &Path, days: u32) -> Result<Self, Error> {
+    pub fn generate_for(names: &str, directory: &Path, days: u32) -> Result<Self, Error> {
         let files = Self {
             certificate: directory.join("tls.crt"),
             key: directory.join("tls.key"),

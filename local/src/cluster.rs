@@ -36,7 +36,7 @@ impl Cluster {
     ///
     /// When the config describes an impossible cluster, or the directory cannot be created.
     pub fn prepare(config: Config) -> Result<Self, Error> {
-        let config = Arc::new(config.checked()?);
+        let config = Arc::new(config.validate()?);
         fs::create_dir_all(&config.data_dir).map_err(Error::file(&config.data_dir))?;
         let nodes = (1..=config.nodes)
             .map(|k| Node::new(Arc::clone(&config), k))
@@ -91,7 +91,7 @@ impl Cluster {
     ///
     /// When there is no such node.
     pub fn node(&self, k: u16) -> &Node {
-        &self.nodes[self.place(k)]
+        &self.nodes[self.node_index(k)]
     }
 
     /// Node `k`, counted from 1, for changes.
@@ -100,11 +100,11 @@ impl Cluster {
     ///
     /// When there is no such node.
     pub fn node_mut(&mut self, k: u16) -> &mut Node {
-        let place = self.place(k);
-        &mut self.nodes[place]
+        let index = self.node_index(k);
+        &mut self.nodes[index]
     }
 
-    fn place(&self, k: u16) -> usize {
+    fn node_index(&self, k: u16) -> usize {
         let nodes = self.nodes.len();
         assert!(
             (1..=nodes).contains(&usize::from(k)),

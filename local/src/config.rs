@@ -12,13 +12,13 @@ use std::time::Duration;
 use toml::{Table, Value};
 
 use crate::ports::{Addresses, BLOCK, NODES_MAX};
-use crate::{Error, Texts};
+use crate::{Error, SmsSink};
 
 /// The token of clusters that set none, in the format of `roost token`: the nodes of a test may listen beyond loopback.
 const TOKEN: &str = "only-for-tests-only-for-tests-only-for-tes0";
 
 /// `sms.per_day_max`: more than any test needs.
-const TEXTS_PER_DAY_MAX: i64 = 1_000_000_000;
+const SMS_PER_DAY_MAX: i64 = 1_000_000_000;
 
 /// The config of a cluster: its binary, its data directory, its number of nodes, and the settings that differ from the
 /// defaults.
@@ -27,7 +27,7 @@ pub struct Config {
     pub(crate) binary: PathBuf,
     pub(crate) data_dir: PathBuf,
     pub(crate) nodes: u16,
-    founders: Option<u16>,
+    bootstrap_nodes: Option<u16>,
     pub(crate) ready_timeout: Duration,
     base_port: u16,
     shards: u32,
@@ -36,7 +36,7 @@ pub struct Config {
     /// Certificate and key for clients.
     pub(crate) tls: Option<(PathBuf, PathBuf)>,
     /// The URL and the secret's file of the webhook for text messages and wake-ups.
-    texts: Option<(String, PathBuf)>,
+    sms_sink: Option<(String, PathBuf)>,
     toml: String,
     overrides: BTreeMap<u16, Overrides>,
 }
@@ -64,14 +64,14 @@ impl Config {
             binary: binary.into(),
             data_dir: data_dir.into(),
             nodes: 3,
-            founders: None,
+            bootstrap_nodes: None,
             ready_timeout: Duration::from_secs(30),
             base_port: 7400,
             shards: 16,
             replication_factor: None,
             token: TOKEN.to_owned(),
             tls: None,
-            texts: None,
+            sms_sink: None,
             toml: String::new(),
             overrides: BTreeMap::new(),
         }
@@ -85,9 +85,9 @@ impl Config {
 
     /// Lets only the first `founders` nodes found the cluster. The others join it. The default is all nodes.
     #[must_use]
-    pub fn founders(self, founders: u16) -> Self {
+    pub fn bootstrap_nodes(self, bootstrap_nodes: u16) -> Self {
         Self {
-            founders: Some(founders),
+            bootstrap_nodes: Some(bootstrap_nodes),
             ..self
         }
     }
@@ -134,10 +134,10 @@ impl Config {
 
     /// Lets the nodes send their text messages to this receiver, without a budget. Otherwise sign-up is off.
     #[must_use]
-    pub fn texts(self, texts: &Texts) -> Self {
-        let receiver = (texts.url().to_owned(), texts.secret_file().to_owned());
+    pub fn sms_sink(self, sink: &SmsSink) -> Self {
+        let webhook = (sink.url().to_owned(), sink.secret_file().to_owned());
         Self {
-            texts: Some(receiver),
+            sms_sink: Some(webhook),
             ..self
         }
     }
@@ -173,7 +173,7 @@ impl Config {
 
     /// Returns an error for an impossible cluster. Makes paths absolute, because a prefix command may change the
     /// directory.
-    pub(crate) fn checked(mut self) -> Result<Self, Error> {
+    pub(crate) fn validate(mut self) -> Result<Self, Error> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(Error::Invalid(format!(
                 "{} nodes: choose 1 to {NODES_MAX}",
@@ -206,7 +206,7 @@ impl Config {
 
     pub(crate) fn addresses(&self, k: u16) -> Addresses {
         let host = self.overrides.get(&k).and_then(|overrides| overrides.host);
-        Addresses::of(
+        Addresses::new(
             host.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
             self.base_port,
             k,
@@ -214,7 +214,7 @@ impl Config {
     }
 
     /// The config of node `k` as text. `overrides` are the node's current ones.
-    pub(crate) fn text(&self, k: u16, overrides: &Overrides) -> Result<String, Error> {
+    pub(crate) fn render(&self, k: u16, overrides: &Overrides) -> Result<String, Error> {
         let mut table = self.table(k);
         for extra in [&self.toml, &overrides.toml] {
             let extra = extra.parse().map_err(|source| Error::Toml {
@@ -227,9 +227,9 @@ impl Config {
     }
 
     fn table(&self, k: u16) -> Table {
-        let own = self.addresses(k);
-        let founders = 1..=self.founders.unwrap_or(self.nodes);
-        let peers = founders.map(|k| Value::from(self.addresses(k).peer.to_string()));
+        let addresses = self.addresses(k);
+        let bootstrap_nodes = 1..=self.bootstrap_nodes.unwrap_or(self.nodes);
+        let peers = bootstrap_nodes.map(|k| Value::from(self.addresses(k).peer.to_string()));
         let replicas = self.replication_factor.unwrap_or(3);
         let mut table = Table::new();
         table.insert(
@@ -238,7 +238,7 @@ impl Config {
         );
         table.insert("name".into(), name(k).into());
         table.insert("exit_with_stdin".into(), true.into());
-        if !own.client.ip().is_loopback() && self.tls.is_none() {
+        if !addresses.client.ip().is_loopback() && self.tls.is_none() {
             table.insert("insecure".into(), true.into());
         }
         if let Some((certificate, key)) = &self.tls {
@@ -246,7 +246,7 @@ impl Config {
             let files = section([("certificate", text(certificate)), ("key", text(key))]);
             table.insert("tls".into(), files);
         }
-        if let Some((url, secret_file)) = &self.texts {
+        if let Some((url, secret_file)) = &self.sms_sink {
             let sms = section([
                 ("provider", "webhook".into()),
                 ("url", url.as_str().into()),
@@ -254,7 +254,7 @@ impl Config {
                     "secret_file",
                     secret_file.to_string_lossy().into_owned().into(),
                 ),
-                ("per_day_max", TEXTS_PER_DAY_MAX.into()),
+                ("per_day_max", SMS_PER_DAY_MAX.into()),
             ]);
             table.insert("sms".into(), sms);
             let push = section([
@@ -269,13 +269,13 @@ impl Config {
         table.insert(
             "listen".into(),
             section([
-                ("client", own.client.to_string().into()),
-                ("peer", own.peer.to_string().into()),
-                ("http", own.http.to_string().into()),
-                ("admin", own.admin.to_string().into()),
-                ("web", own.web.to_string().into()),
-                ("xmpp", own.xmpp.to_string().into()),
-                ("xmpps", own.xmpps.to_string().into()),
+                ("client", addresses.client.to_string().into()),
+                ("peer", addresses.peer.to_string().into()),
+                ("http", addresses.http.to_string().into()),
+                ("admin", addresses.admin.to_string().into()),
+                ("web", addresses.web.to_string().into()),
+                ("xmpp", addresses.xmpp.to_string().into()),
+                ("xmpps", addresses.xmpps.to_string().into()),
             ]),
         );
         table.insert(
@@ -329,16 +329,16 @@ fn merge(table: &mut Table, extra: Table) {
 mod tests {
     use super::*;
 
-    fn text(config: Config, k: u16) -> String {
+    fn render_config(config: Config, k: u16) -> String {
         let overrides = config.overrides(k);
         config
-            .text(k, &overrides)
+            .render(k, &overrides)
             .unwrap_or_else(|error| panic!("{error}"))
     }
 
     #[test]
-    fn a_node_is_told_its_part() {
-        let text = text(Config::new("/bin/roost", "/data"), 2);
+    fn renders_node_config() {
+        let text = render_config(Config::new("/bin/roost", "/data"), 2);
         let expected: Table = r#"
             data_dir = "/data/node-2"
             name = "node-2"
@@ -363,8 +363,8 @@ mod tests {
     }
 
     #[test]
-    fn a_later_node_knows_the_founders() {
-        let text = text(Config::new("roost", "/data").founders(1), 3);
+    fn joining_node_lists_bootstrap_nodes() {
+        let text = render_config(Config::new("roost", "/data").bootstrap_nodes(1), 3);
         assert!(
             text.contains("initial_nodes = [\"127.0.0.1:7501\"]"),
             "{text}"
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn added_toml_is_merged_and_the_nodes_wins() {
+    fn node_toml_overrides_cluster_toml() {
         let overrides = Overrides {
             toml: "[limits]\nqueue_entries = 5".into(),
             ..Overrides::default()
@@ -380,7 +380,7 @@ mod tests {
         let config = Config::new("roost", "/data")
             .toml("log = \"json\"\n[limits]\nqueue_entries = 9\nqueue_bytes = 7\n[cluster]\nshards = 4")
             .node(1, overrides);
-        let (first, second) = (text(config.clone(), 1), text(config, 2));
+        let (first, second) = (render_config(config.clone(), 1), render_config(config, 2));
         assert!(
             first.contains("queue_entries = 5") && first.contains("queue_bytes = 7"),
             "{first}"
@@ -396,13 +396,13 @@ mod tests {
     }
 
     #[test]
-    fn beyond_loopback_is_said_to_be_insecure() {
+    fn non_loopback_host_sets_insecure() {
         let overrides = Overrides {
             host: Some(IpAddr::from([10, 0, 0, 2])),
             ..Overrides::default()
         };
         let config = Config::new("roost", "/data").node(2, overrides);
-        let (first, second) = (text(config.clone(), 1), text(config, 2));
+        let (first, second) = (render_config(config.clone(), 1), render_config(config, 2));
         assert!(
             second.contains("insecure = true") && second.contains("client = \"10.0.0.2:7402\""),
             "{second}"
@@ -414,12 +414,12 @@ mod tests {
     }
 
     #[test]
-    fn impossible_clusters_are_rejected() {
+    fn rejects_invalid_config() {
         let config = || Config::new("roost", "/data");
-        assert!(config().nodes(0).checked().is_err());
-        assert!(config().nodes(51).checked().is_err());
-        assert!(config().base_port(65_400).checked().is_err());
-        assert!(config().node(4, Overrides::default()).checked().is_err());
-        assert!(config().checked().is_ok());
+        assert!(config().nodes(0).validate().is_err());
+        assert!(config().nodes(51).validate().is_err());
+        assert!(config().base_port(65_400).validate().is_err());
+        assert!(config().node(4, Overrides::default()).validate().is_err());
+        assert!(config().validate().is_ok());
     }
 }

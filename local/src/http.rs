@@ -12,11 +12,11 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Maximum size of an answer. A node's metrics are far smaller.
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 /// A node's answer to one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code; 200 means success.
     pub status: u16,
     /// The body as text.
@@ -28,7 +28,7 @@ pub struct Answer {
 /// # Errors
 ///
 /// When there is no answer in time, or the answer is not HTTP.
-pub async fn get(address: SocketAddr, path: &str, limit: Duration) -> io::Result<Answer> {
+pub async fn get(address: SocketAddr, path: &str, limit: Duration) -> io::Result<HttpResponse> {
     timeout(limit, exchange(address, path))
         .await
         .unwrap_or_else(|_| {
@@ -39,13 +39,13 @@ pub async fn get(address: SocketAddr, path: &str, limit: Duration) -> io::Result
         })
 }
 
-async fn exchange(address: SocketAddr, path: &str) -> io::Result<Answer> {
+async fn exchange(address: SocketAddr, path: &str) -> io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream
-        .take(ANSWER_BYTES_MAX)
+        .take(RESPONSE_BYTES_MAX)
         .read_to_end(&mut response)
         .await?;
     parse(&String::from_utf8_lossy(&response)).ok_or_else(|| {
@@ -56,12 +56,12 @@ async fn exchange(address: SocketAddr, path: &str) -> io::Result<Answer> {
     })
 }
 
-fn parse(response: &str) -> Option<Answer> {
+fn parse(response: &str) -> Option<HttpResponse> {
     let (head, body) = response.split_once("\r\n\r\n")?;
     let mut status_line = head.lines().next()?.split(' ');
     let version = status_line.next()?;
     let status = status_line.next()?.parse().ok()?;
-    version.starts_with("HTTP/1.").then(|| Answer {
+    version.starts_with("HTTP/1.").then(|| HttpResponse {
         status,
         body: body.to_owned(),
     })
@@ -72,12 +72,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_taken_apart() {
+    fn parses_status_and_body() {
         let response =
             parse("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 9\r\n\r\nno leader");
         assert_eq!(
             response,
-            Some(Answer {
+            Some(HttpResponse {
                 status: 503,
                 body: "no leader".into()
             })
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_not_http_are_rejected() {
+    fn rejects_non_http_responses() {
         assert_eq!(parse(""), None);
         assert_eq!(parse("HTTP/1.1 200 OK\r\n"), None);
         assert_eq!(parse("SSH-2.0-OpenSSH_9.2\r\n\r\n"), None);

@@ -28,14 +28,14 @@ pub(crate) fn open(path: &Path) -> Result<File, Error> {
 
 /// The last lines of the log at `path`, or the reason why they cannot be read.
 pub(crate) fn tail(path: &Path) -> String {
-    match read_end(path) {
+    match read_tail(path) {
         Ok(end) if end.trim().is_empty() => "(the log is empty)".to_owned(),
         Ok(end) => last_lines(&end),
         Err(error) => format!("(cannot read it: {error})"),
     }
 }
 
-fn read_end(path: &Path) -> std::io::Result<String> {
+fn read_tail(path: &Path) -> std::io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tail_is_the_last_lines() -> std::io::Result<()> {
+    fn tail_returns_last_lines() -> std::io::Result<()> {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("node-1.log");
         let text: String = (0..5_000).map(|line| format!("line {line}\n")).collect();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_log_is_said_to_be_missing() {
+    fn tail_reports_missing_log() {
         assert!(tail(Path::new("/nonexistent/node-1.log")).contains("cannot read"));
     }
 }

@@ -16,13 +16,13 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::name;
-use crate::http::{self, Answer};
+use crate::http::{self, HttpResponse};
 use crate::ports::Addresses;
 use crate::{Config, Error, Overrides, log};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time-out of one request to the HTTP port.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One node of a [`Cluster`](crate::Cluster), running or not.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub struct Node {
     config: Arc<Config>,
     process: Option<Process>,
     /// How the last process ended, once its end was waited for.
-    ended: Option<ExitStatus>,
+    last_exit: Option<ExitStatus>,
 }
 
 /// The process of a node. The pipe is kept apart from `child`, because waiting for a `Child` closes its pipe.
@@ -54,7 +54,7 @@ impl Node {
             overrides,
             config,
             process: None,
-            ended: None,
+            last_exit: None,
         }
     }
 
@@ -168,7 +168,7 @@ impl Node {
         }
         self.write_config()?;
         self.process = Some(self.spawn()?);
-        self.ended = None;
+        self.last_exit = None;
         Ok(())
     }
 
@@ -188,7 +188,7 @@ impl Node {
     ///
     /// When a file cannot be written.
     pub fn write_config(&self) -> Result<(), Error> {
-        let text = self.config.text(self.k, &self.overrides)?;
+        let text = self.config.render(self.k, &self.overrides)?;
         let data_dir = self.data_dir();
         fs::create_dir_all(&data_dir).map_err(Error::file(&data_dir))?;
         let file = self.config_file();
@@ -205,10 +205,10 @@ impl Node {
             .as_ref()
             .unwrap_or(&self.config.binary);
         let prefix = self.overrides.prefix.iter().cloned();
-        let mut words = prefix.chain([binary.into()]);
-        let program = words.next().unwrap_or_default();
+        let mut args = prefix.chain([binary.into()]);
+        let program = args.next().unwrap_or_default();
         Command::new(&program)
-            .args(words)
+            .args(args)
             .args(["node", "--config"])
             .arg(self.config_file())
             .envs(&self.overrides.env)
@@ -238,8 +238,8 @@ impl Node {
         let limit = self.config.ready_timeout;
         let deadline = Instant::now() + limit;
         loop {
-            if let Some(status) = self.exited()? {
-                let (node, log, tail) = self.account();
+            if let Some(status) = self.exit_status()? {
+                let (node, log, tail) = self.diagnostics();
                 return Err(Error::Exited {
                     node,
                     status,
@@ -253,12 +253,12 @@ impl Node {
                 });
             }
             let last = match self.get("/readyz").await {
-                Ok(Answer { status: 200, .. }) => return Ok(()),
-                Ok(Answer { status, body }) => format!("{status} {}", body.trim()),
+                Ok(HttpResponse { status: 200, .. }) => return Ok(()),
+                Ok(HttpResponse { status, body }) => format!("{status} {}", body.trim()),
                 Err(error) => error.to_string(),
             };
             if Instant::now() >= deadline {
-                let (node, log, tail) = self.account();
+                let (node, log, tail) = self.diagnostics();
                 return Err(Error::NotReady {
                     node,
                     after: limit,
@@ -271,7 +271,7 @@ impl Node {
         }
     }
 
-    fn account(&self) -> (String, PathBuf, String) {
+    fn diagnostics(&self) -> (String, PathBuf, String) {
         let log_file = self.log_file();
         let tail = log::tail(&log_file);
         (self.name.clone(), log_file, tail)
@@ -282,8 +282,8 @@ impl Node {
     /// # Errors
     ///
     /// When the node does not answer within a few seconds, for example because it is paused or dead.
-    pub async fn get(&self, path: &str) -> Result<Answer, Error> {
-        let response = http::get(self.addresses.http, path, ANSWER_TIMEOUT).await;
+    pub async fn get(&self, path: &str) -> Result<HttpResponse, Error> {
+        let response = http::get(self.addresses.http, path, HTTP_TIMEOUT).await;
         response.map_err(|source| self.process_error("ask", source))
     }
 
@@ -353,7 +353,7 @@ impl Node {
         let status = process.child.wait().await;
         let status = status.map_err(|source| self.process_error("wait for", source))?;
         self.process = None;
-        self.ended = Some(status);
+        self.last_exit = Some(status);
         Ok(status)
     }
 
@@ -367,9 +367,9 @@ impl Node {
     /// # Errors
     ///
     /// When the system cannot return the status.
-    pub fn exited(&mut self) -> Result<Option<ExitStatus>, Error> {
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>, Error> {
         let Some(process) = &mut self.process else {
-            return Ok(self.ended);
+            return Ok(self.last_exit);
         };
         let status = process.child.try_wait();
         status.map_err(|source| self.process_error("check", source))
@@ -377,7 +377,7 @@ impl Node {
 
     /// Whether the node's process is running.
     pub fn is_running(&mut self) -> bool {
-        self.process.is_some() && matches!(self.exited(), Ok(None))
+        self.process.is_some() && matches!(self.exit_status(), Ok(None))
     }
 
     fn signal(&self, action: &'static str, signal: Signal) -> Result<(), Error> {

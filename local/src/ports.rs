@@ -26,7 +26,7 @@ pub(crate) const BLOCK: u16 = 500;
 const BASE_FIRST: u16 = 20_000;
 const BASE_LAST: u16 = 32_400;
 
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RECHECK_DELAY: Duration = Duration::from_millis(50);
 
 /// File locks on base ports, kept until this process ends.
 static CLAIMS: Mutex<Vec<File>> = Mutex::new(Vec::new());
@@ -46,24 +46,24 @@ pub(crate) struct Addresses {
 
 impl Addresses {
     /// The addresses of node `k` (from 1) on `host`.
-    pub(crate) fn of(host: IpAddr, base: u16, k: u16) -> Self {
-        let at = |offset| SocketAddr::new(host, base + offset + k);
+    pub(crate) fn new(host: IpAddr, base: u16, k: u16) -> Self {
+        let with_offset = |offset| SocketAddr::new(host, base + offset + k);
         let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
         Self {
-            client: at(0),
-            peer: at(PEER),
-            http: at(HTTP),
+            client: with_offset(0),
+            peer: with_offset(PEER),
+            http: with_offset(HTTP),
             admin: SocketAddr::new(loopback, base + ADMIN + k),
-            web: at(WEB),
-            xmpp: at(XMPP),
-            xmpps: at(XMPPS),
+            web: with_offset(WEB),
+            xmpp: with_offset(XMPP),
+            xmpps: with_offset(XMPPS),
         }
     }
 
     /// Returns an error if another process listens on one of these addresses. The loopback address of a node on another host,
     /// or in another network namespace, cannot be checked from here.
     pub(crate) fn check_free(&self, node: &str) -> Result<(), Error> {
-        let wanted = [
+        let required = [
             (self.client, "client"),
             (self.peer, "peer"),
             (self.http, "http"),
@@ -72,11 +72,11 @@ impl Addresses {
             (self.xmpp, "xmpp"),
             (self.xmpps, "xmpps"),
         ];
-        let is_here = self.client.ip().is_loopback();
-        let mut wanted = wanted
+        let is_local = self.client.ip().is_loopback();
+        let mut required = required
             .into_iter()
-            .filter(|(address, _)| is_here || *address != self.admin);
-        match wanted.find(|(address, _)| in_use(*address)) {
+            .filter(|(address, _)| is_local || *address != self.admin);
+        match required.find(|(address, _)| is_in_use(*address)) {
             None => Ok(()),
             Some((address, purpose)) => Err(Error::PortInUse {
                 address,
@@ -90,14 +90,14 @@ impl Addresses {
 /// Only the error "in use" counts: an address of another network namespace cannot be bound from here at all. The check
 /// is repeated after a while: a listener that was just closed here stays open in a child process that another thread is
 /// starting, until that child calls exec.
-fn in_use(address: SocketAddr) -> bool {
-    let rejected = || {
+fn is_in_use(address: SocketAddr) -> bool {
+    let bind_fails = || {
         let listener = TcpListener::bind(address);
         listener.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
     };
-    rejected() && {
-        std::thread::sleep(ASK_AGAIN);
-        rejected()
+    bind_fails() && {
+        std::thread::sleep(RECHECK_DELAY);
+        bind_fails()
     }
 }
 
@@ -134,7 +134,7 @@ pub fn free_base_port(nodes: u16) -> Result<u16, Error> {
 fn all_free(base: u16, nodes: u16) -> bool {
     let localhost = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let mut ports = (1..=nodes).flat_map(|k| OFFSETS.map(|offset| base + offset + k));
-    ports.all(|port| !in_use(SocketAddr::new(localhost, port)))
+    ports.all(|port| !is_in_use(SocketAddr::new(localhost, port)))
 }
 
 /// Locks one file for each block of ten nodes, so that clusters of different sizes do not overlap.
@@ -161,8 +161,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ports_of_a_node_follow_from_its_number() {
-        let addresses = Addresses::of(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400, 2);
+    fn ports_derive_from_node_number() {
+        let addresses = Addresses::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400, 2);
         let all = [
             addresses.client,
             addresses.peer,
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_in_use_is_named() -> std::io::Result<()> {
+    fn error_identifies_port_in_use() -> std::io::Result<()> {
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let peer = taken.local_addr()?;
         let free = SocketAddr::new(peer.ip(), 0);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn two_free_base_ports_do_not_overlap() -> Result<(), Error> {
+    fn free_base_ports_do_not_overlap() -> Result<(), Error> {
         let (a, b) = (free_base_port(3)?, free_base_port(3)?);
         assert!(a.abs_diff(b) >= 10, "{a} and {b}");
         Ok(())

@@ -23,7 +23,7 @@ use crate::Error;
 
 /// Text messages that wait for [`Texts::next`], and wake-ups that wait for [`Texts::next_wake`]. Beyond it, nodes are told to try
 /// again later.
-const WAITING_MAX: usize = 1024;
+const QUEUED_MAX: usize = 1024;
 /// Maximum size of a request.
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 /// How long one request may take.
@@ -31,7 +31,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A text message that a node has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Text {
+pub struct SmsMessage {
     /// The phone number.
     pub to: String,
     /// The text itself.
@@ -40,7 +40,7 @@ pub struct Text {
     pub id: String,
 }
 
-impl Text {
+impl SmsMessage {
     /// The PIN in the text: its first word.
     pub fn pin(&self) -> &str {
         self.text.split(' ').next().unwrap_or_default()
@@ -49,7 +49,7 @@ impl Text {
 
 /// A device that a node has woken.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wake {
+pub struct PushNotification {
     /// The device's user.
     pub user: String,
     /// The device's number.
@@ -62,25 +62,25 @@ pub struct Wake {
 
 /// What phones get from a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Received {
+pub enum SinkEvent {
     /// A text message.
-    Text(Text),
+    Sms(SmsMessage),
     /// A wake-up.
-    Wake(Wake),
+    Push(PushNotification),
 }
 
 /// Receives the text messages and wake-ups of a cluster. Pass it to [`Config::texts`](crate::Config::texts). Dropping it closes its port.
 #[derive(Debug)]
-pub struct Texts {
+pub struct SmsSink {
     url: String,
     secret_file: PathBuf,
-    received: mpsc::Receiver<Text>,
-    woken: mpsc::Receiver<Wake>,
+    sms_receiver: mpsc::Receiver<SmsMessage>,
+    push_receiver: mpsc::Receiver<PushNotification>,
     rejections: Arc<Mutex<Rejections>>,
     _server: JoinSet<()>,
 }
 
-impl Texts {
+impl SmsSink {
     /// Listens on a free port of 127.0.0.1, and writes a new secret to a file in this directory.
     ///
     /// # Errors
@@ -93,22 +93,22 @@ impl Texts {
         let failed = |error| Error::Invalid(format!("cannot receive text messages: {error}"));
         let listener = TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
         let url = format!("http://{}/", listener.local_addr().map_err(failed)?);
-        let (sender, received) = mpsc::channel(WAITING_MAX);
-        let (waker, woken) = mpsc::channel(WAITING_MAX);
+        let (sms_sender, sms_receiver) = mpsc::channel(QUEUED_MAX);
+        let (push_sender, push_receiver) = mpsc::channel(QUEUED_MAX);
         let rejections = Arc::default();
-        let desk = Desk {
+        let handler = WebhookHandler {
             key: hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()),
             rejections: Arc::clone(&rejections),
-            sender,
-            waker,
+            sms_sender,
+            push_sender,
         };
         let mut server = JoinSet::new();
-        server.spawn(serve(listener, Arc::new(desk)));
+        server.spawn(serve(listener, Arc::new(handler)));
         Ok(Self {
             url,
             secret_file,
-            received,
-            woken,
+            sms_receiver,
+            push_receiver,
             rejections,
             _server: server,
         })
@@ -125,22 +125,22 @@ impl Texts {
     }
 
     /// Waits for the next text message. The call may be dropped and repeated, as those below.
-    pub async fn next(&mut self) -> Text {
-        let next = self.received.recv().await;
+    pub async fn next(&mut self) -> SmsMessage {
+        let next = self.sms_receiver.recv().await;
         next.expect("the server runs as long as this value exists")
     }
 
     /// Waits for the next wake-up.
-    pub async fn next_wake(&mut self) -> Wake {
-        let next = self.woken.recv().await;
+    pub async fn next_push(&mut self) -> PushNotification {
+        let next = self.push_receiver.recv().await;
         next.expect("the server runs as long as this value exists")
     }
 
     /// Waits for the next text message or wake-up.
-    pub async fn next_of_both(&mut self) -> Received {
+    pub async fn next_event(&mut self) -> SinkEvent {
         let next = tokio::select! {
-            text = self.received.recv() => text.map(Received::Text),
-            wake = self.woken.recv() => wake.map(Received::Wake),
+            sms = self.sms_receiver.recv() => sms.map(SinkEvent::Sms),
+            push = self.push_receiver.recv() => push.map(SinkEvent::Push),
         };
         next.expect("the server runs as long as this value exists")
     }
@@ -156,7 +156,7 @@ impl Texts {
     }
 
     /// How many calls were rejected so far.
-    pub fn rejected(&self) -> usize {
+    pub fn rejected_count(&self) -> usize {
         lock(&self.rejections).count
     }
 }
@@ -170,21 +170,21 @@ struct Rejections {
 }
 
 /// What each connection needs.
-struct Desk {
+struct WebhookHandler {
     key: hmac::Key,
     rejections: Arc<Mutex<Rejections>>,
-    sender: mpsc::Sender<Text>,
-    waker: mpsc::Sender<Wake>,
+    sms_sender: mpsc::Sender<SmsMessage>,
+    push_sender: mpsc::Sender<PushNotification>,
 }
 
-impl Desk {
+impl WebhookHandler {
     /// Takes a text message or a wake-up. Returns the HTTP status.
-    fn take(&self, request: &Request) -> u16 {
+    fn handle(&self, request: &Request) -> u16 {
         if !self.is_signed(request) {
             return 401;
         }
-        let (text, wake) = (text(&request.body), wake(&request.body));
-        if text.is_none() && wake.is_none() {
+        let (sms, push) = (parse_sms(&request.body), parse_push(&request.body));
+        if sms.is_none() && push.is_none() {
             return 400;
         }
         let mut rejections = lock(&self.rejections);
@@ -193,9 +193,9 @@ impl Desk {
             return status;
         }
         drop(rejections);
-        let is_taken = text.is_none_or(|text| self.sender.try_send(text).is_ok())
-            && wake.is_none_or(|wake| self.waker.try_send(wake).is_ok());
-        if is_taken { 200 } else { 503 }
+        let is_queued = sms.is_none_or(|sms| self.sms_sender.try_send(sms).is_ok())
+            && push.is_none_or(|push| self.push_sender.try_send(push).is_ok());
+        if is_queued { 200 } else { 503 }
     }
 
     fn is_signed(&self, request: &Request) -> bool {
@@ -203,7 +203,7 @@ impl Desk {
         let mut signed = format!("{}.", header("roost-timestamp")).into_bytes();
         signed.extend(&request.body);
         let signature = header("roost-signature").strip_prefix("sha256=");
-        let tag = signature.and_then(bytes);
+        let tag = signature.and_then(decode_hex);
         tag.is_some_and(|tag| hmac::verify(&self.key, &signed, &tag).is_ok())
     }
 }
@@ -214,16 +214,16 @@ struct Request {
     body: Vec<u8>,
 }
 
-async fn serve(listener: TcpListener, desk: Arc<Desk>) {
+async fn serve(listener: TcpListener, handler: Arc<WebhookHandler>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => {
                 if let Ok((stream, _)) = accepted {
-                    let desk = Arc::clone(&desk);
+                    let handler = Arc::clone(&handler);
                     connections.spawn(async move {
                         // The node notices a failure, and tries again.
-                        drop(timeout(REQUEST_TIMEOUT, answer(stream, &desk)).await);
+                        drop(timeout(REQUEST_TIMEOUT, serve_connection(stream, &handler)).await);
                     });
                 }
             }
@@ -232,17 +232,17 @@ async fn serve(listener: TcpListener, desk: Arc<Desk>) {
     }
 }
 
-async fn answer(stream: TcpStream, desk: &Desk) -> io::Result<()> {
+async fn serve_connection(stream: TcpStream, handler: &WebhookHandler) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    let request = read(&mut stream).await?;
-    let status = desk.take(&request);
+    let request = read_request(&mut stream).await?;
+    let status = handler.handle(&request);
     let response = format!("HTTP/1.1 {status} -\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await
 }
 
 /// Reads a request with a `Content-Length` (RFC 9112).
-async fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Request> {
+async fn read_request(stream: &mut BufReader<TcpStream>) -> io::Result<Request> {
     let mut stream = stream.take(REQUEST_BYTES_MAX);
     let mut headers = BTreeMap::new();
     let mut line = String::new();
@@ -259,19 +259,19 @@ async fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Request> {
     Ok(Request { headers, body })
 }
 
-fn text(body: &[u8]) -> Option<Text> {
+fn parse_sms(body: &[u8]) -> Option<SmsMessage> {
     let body: serde_json::Value = serde_json::from_slice(body).ok()?;
     let field = |name: &str| Some(body[name].as_str()?.to_owned());
-    Some(Text {
+    Some(SmsMessage {
         to: field("to")?,
         text: field("text")?,
         id: field("id")?,
     })
 }
 
-fn wake(body: &[u8]) -> Option<Wake> {
+fn parse_push(body: &[u8]) -> Option<PushNotification> {
     let body: serde_json::Value = serde_json::from_slice(body).ok()?;
-    Some(Wake {
+    Some(PushNotification {
         user: body["user"].as_str()?.to_owned(),
         device: body["device"].as_u64()?.try_into().ok()?,
         token: body["token"].as_str()?.to_owned(),
@@ -280,7 +280,7 @@ fn wake(body: &[u8]) -> Option<Wake> {
 }
 
 /// The bytes that hexadecimal digits stand for.
-fn bytes(digits: &str) -> Option<Vec<u8>> {
+fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let pairs = digits.as_bytes().chunks(2);
     let pairs = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     pairs.collect()
@@ -312,10 +312,10 @@ mod tests {
 
     /// Sends this body with a signature for another one.
     #[tokio::test]
-    async fn a_wrong_signature_is_rejected() -> Result<(), Box<dyn std::error::Error>> {
+    async fn rejects_invalid_signature() -> Result<(), Box<dyn std::error::Error>> {
         let directory = tempfile::tempdir()?;
-        let texts = Texts::start(directory.path()).await?;
-        let secret = std::fs::read_to_string(texts.secret_file())?;
+        let sink = SmsSink::start(directory.path()).await?;
+        let secret = std::fs::read_to_string(sink.secret_file())?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
         let tag = hmac::sign(&key, br#"1.{"to":"a","text":"b","id":"c"}"#);
         let tag: String = tag.as_ref().iter().map(|b| format!("{b:02x}")).collect();
@@ -323,7 +323,7 @@ mod tests {
             (r#"{"to":"a","text":"b","id":"c"}"#, "200"),
             (r#"{"to":"a","text":"x","id":"c"}"#, "401"),
         ] {
-            let address = texts.url().trim_start_matches("http://");
+            let address = sink.url().trim_start_matches("http://");
             let mut stream = TcpStream::connect(address.trim_end_matches('/')).await?;
             let request = format!(
                 "POST / HTTP/1.1\r\nContent-Length: {}\r\nRoost-Timestamp: 1\r\nRoost-Signature: sha256={tag}\r\n\r\n{body}",

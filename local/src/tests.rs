@@ -21,7 +21,7 @@ type TestResult = Result<(), Box<dyn std::error::Error>>;
 
 const FAKE_CONFIG: &str = "ROOST_LOCAL_FAKE_CONFIG";
 const PARENT_DIR: &str = "ROOST_LOCAL_PARENT_DIR";
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Not a test: the node that the script starts. Without the script it does nothing.
 #[test]
@@ -63,7 +63,7 @@ async fn parent() -> TestResult {
         .collect();
     fs::write(dir.join("pids.tmp"), pids.join("\n"))?;
     fs::rename(dir.join("pids.tmp"), dir.join("pids"))?;
-    sleep(PATIENCE).await;
+    sleep(TIMEOUT).await;
     Ok(())
 }
 
@@ -75,13 +75,13 @@ fn config(dir: &Path) -> Result<Config, Box<dyn std::error::Error>> {
          exec '{}' --exact tests::fake_node --ignored --nocapture",
         test_binary.display()
     );
-    let config = Config::new(script(dir, &fake)?, dir.join("data"));
-    Ok(config.base_port(free_base_port(3)?).ready_timeout(PATIENCE))
+    let config = Config::new(write_script(dir, &fake)?, dir.join("data"));
+    Ok(config.base_port(free_base_port(3)?).ready_timeout(TIMEOUT))
 }
 
 /// The script is written by a separate process. A file that is open for writing in this process would be inherited by
 /// any process that another test starts at that moment, and the script could not be executed ("text file busy").
-fn script(dir: &Path, body: &str) -> std::io::Result<PathBuf> {
+fn write_script(dir: &Path, body: &str) -> std::io::Result<PathBuf> {
     let path = dir.join("roost");
     let write = "printf '#!/bin/sh\\n%s\\n' \"$1\" > \"$2\" && chmod 755 \"$2\"";
     let status = Command::new("sh")
@@ -95,29 +95,29 @@ fn script(dir: &Path, body: &str) -> std::io::Result<PathBuf> {
 }
 
 /// The state of a process as in proc(5): `Z` is a zombie, a process that has ended but was not waited for.
-fn state(pid: u32) -> Option<char> {
+fn process_state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
-fn alive(pid: u32) -> bool {
-    state(pid).is_some_and(|state| state != 'Z')
+fn is_alive(pid: u32) -> bool {
+    process_state(pid).is_some_and(|state| state != 'Z')
 }
 
-async fn becomes(pid: u32, wanted: impl Fn(u32) -> bool) -> bool {
-    let deadline = Instant::now() + PATIENCE;
-    while !wanted(pid) && Instant::now() < deadline {
+async fn wait_until(pid: u32, condition: impl Fn(u32) -> bool) -> bool {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition(pid) && Instant::now() < deadline {
         sleep(Duration::from_millis(20)).await;
     }
-    wanted(pid)
+    condition(pid)
 }
 
-async fn gone(pid: u32) -> bool {
-    becomes(pid, |pid| !alive(pid)).await
+async fn wait_for_exit(pid: u32) -> bool {
+    wait_until(pid, |pid| !is_alive(pid)).await
 }
 
 #[tokio::test]
-async fn a_cluster_starts_answers_and_stops() -> TestResult {
+async fn cluster_starts_responds_and_stops() -> TestResult {
     let dir = TempDir::new()?;
     let mut cluster = Cluster::start(config(dir.path())?).await?;
     assert_eq!(cluster.client_urls().len(), 3);
@@ -127,13 +127,13 @@ async fn a_cluster_starts_answers_and_stops() -> TestResult {
         .iter()
         .filter_map(|node| node.pid())
         .collect();
-    cluster.stop(PATIENCE).await?;
-    assert!(pids.len() == 3 && !pids.into_iter().any(alive));
+    cluster.stop(TIMEOUT).await?;
+    assert!(pids.len() == 3 && !pids.into_iter().any(is_alive));
     Ok(())
 }
 
 #[tokio::test]
-async fn a_killed_node_starts_again_over_its_data() -> TestResult {
+async fn killed_node_restarts() -> TestResult {
     let dir = TempDir::new()?;
     let mut cluster = Cluster::start(config(dir.path())?.nodes(2)).await?;
     let before = cluster.node(1).pid();
@@ -153,14 +153,14 @@ async fn a_killed_node_starts_again_over_its_data() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_paused_node_is_silent_until_it_goes_on() -> TestResult {
+async fn paused_node_is_unresponsive_until_resumed() -> TestResult {
     let dir = TempDir::new()?;
     let cluster = Cluster::start(config(dir.path())?.nodes(1)).await?;
     let node = cluster.node(1);
     node.pause()?;
     let pid = node.pid().ok_or("it runs")?;
     // On a busy machine, the signal takes effect only after a moment.
-    assert!(becomes(pid, |pid| state(pid) == Some('T')).await);
+    assert!(wait_until(pid, |pid| process_state(pid) == Some('T')).await);
     let response = timeout(Duration::from_millis(300), node.get("/readyz")).await;
     assert!(response.is_err(), "{response:?}");
     node.resume()?;
@@ -169,12 +169,12 @@ async fn a_paused_node_is_silent_until_it_goes_on() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_paused_node_can_be_terminated() -> TestResult {
+async fn paused_node_can_be_terminated() -> TestResult {
     let dir = TempDir::new()?;
     let mut cluster = Cluster::start(config(dir.path())?.nodes(1)).await?;
     cluster.node(1).pause()?;
     assert_eq!(
-        cluster.node_mut(1).terminate(PATIENCE).await?.signal(),
+        cluster.node_mut(1).terminate(TIMEOUT).await?.signal(),
         Some(15)
     );
     Ok(())
@@ -183,7 +183,7 @@ async fn a_paused_node_can_be_terminated() -> TestResult {
 /// Waiting for the end of a node must not end it: the pipe to its standard input stays open. And an end is returned
 /// even if another call has noticed it first.
 #[tokio::test]
-async fn a_node_that_dies_is_noticed_and_one_that_lives_is_left_alone() -> TestResult {
+async fn next_exit_reports_dead_node_and_keeps_others_running() -> TestResult {
     let dir = TempDir::new()?;
     let mut cluster = Cluster::start(config(dir.path())?.nodes(2)).await?;
     assert!(
@@ -200,7 +200,7 @@ async fn a_node_that_dies_is_noticed_and_one_that_lives_is_left_alone() -> TestR
     while cluster.node_mut(2).is_running() {
         sleep(Duration::from_millis(10)).await;
     }
-    let (k, status) = timeout(PATIENCE, cluster.next_exit()).await??;
+    let (k, status) = timeout(TIMEOUT, cluster.next_exit()).await??;
     assert_eq!((k, status.signal()), (2, Some(9)));
     assert!(cluster.node_mut(1).is_running());
     assert!(!cluster.node_mut(2).is_running());
@@ -208,25 +208,25 @@ async fn a_node_that_dies_is_noticed_and_one_that_lives_is_left_alone() -> TestR
 }
 
 #[tokio::test]
-async fn a_dropped_cluster_leaves_no_process() -> TestResult {
+async fn dropping_cluster_kills_nodes() -> TestResult {
     let dir = TempDir::new()?;
     let cluster = Cluster::start(config(dir.path())?.nodes(1)).await?;
     let pid = cluster.node(1).pid().ok_or("no process")?;
     drop(cluster);
-    assert!(gone(pid).await);
+    assert!(wait_for_exit(pid).await);
     Ok(())
 }
 
 /// `kill -9` runs no code of the parent. So only the closed pipe can end the nodes, and only if no node has inherited
 /// the pipe of another node.
 #[tokio::test]
-async fn nodes_end_when_their_parent_is_killed() -> TestResult {
+async fn nodes_exit_when_parent_is_killed() -> TestResult {
     let dir = TempDir::new()?;
     let mut parent = Command::new(std::env::current_exe()?)
         .args(["--exact", "tests::parent", "--ignored"])
         .env(PARENT_DIR, dir.path())
         .spawn()?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !dir.path().join("pids").exists() && Instant::now() < deadline {
         sleep(Duration::from_millis(20)).await;
     }
@@ -235,7 +235,7 @@ async fn nodes_end_when_their_parent_is_killed() -> TestResult {
     parent.wait()?;
     for pid in pids.lines() {
         assert!(
-            gone(pid.parse()?).await,
+            wait_for_exit(pid.parse()?).await,
             "process {pid} outlived its parent"
         );
     }
@@ -244,9 +244,9 @@ async fn nodes_end_when_their_parent_is_killed() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_node_that_fails_shows_the_end_of_its_log() -> TestResult {
+async fn startup_failure_includes_log_tail() -> TestResult {
     let dir = TempDir::new()?;
-    let binary = script(
+    let binary = write_script(
         dir.path(),
         "echo 'data_dir: of another cluster' >&2; exit 64",
     )?;
@@ -266,9 +266,9 @@ async fn a_node_that_fails_shows_the_end_of_its_log() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_node_that_is_never_ready_is_an_error() -> TestResult {
+async fn start_fails_if_node_is_never_ready() -> TestResult {
     let dir = TempDir::new()?;
-    let binary = script(dir.path(), "echo waiting for node-2; exec sleep 60")?;
+    let binary = write_script(dir.path(), "echo waiting for node-2; exec sleep 60")?;
     let config = Config::new(binary, dir.path().join("data"))
         .nodes(1)
         .base_port(free_base_port(1)?);
@@ -284,7 +284,7 @@ async fn a_node_that_is_never_ready_is_an_error() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_prefix_and_an_environment_reach_the_process() -> TestResult {
+async fn applies_prefix_and_environment() -> TestResult {
     let dir = TempDir::new()?;
     let mut cluster = Cluster::prepare(config(dir.path())?.nodes(1))?;
     let node = cluster.node_mut(1);
@@ -304,7 +304,7 @@ async fn a_prefix_and_an_environment_reach_the_process() -> TestResult {
 }
 
 #[tokio::test]
-async fn a_missing_binary_is_named() -> TestResult {
+async fn error_identifies_missing_binary() -> TestResult {
     let dir = TempDir::new()?;
     let config = Config::new(dir.path().join("no-roost"), dir.path().join("data"))
         .base_port(free_base_port(3)?);

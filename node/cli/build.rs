@@ -13,8 +13,8 @@ fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-env-changed=ROOST_COMMIT");
     // Set where the source is built without its repository, as in a container.
-    let said = std::env::var("ROOST_COMMIT").ok();
-    let commit = said.or_else(|| git(&["rev-parse", "--short=12", "HEAD"]));
+    let from_env = std::env::var("ROOST_COMMIT").ok();
+    let commit = from_env.or_else(|| git(&["rev-parse", "--short=12", "HEAD"]));
     println!(
         "cargo:rustc-env=ROOST_COMMIT={}",
         commit.as_deref().unwrap_or("unknown")

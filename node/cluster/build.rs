@@ -14,18 +14,21 @@ fn main() {
     let Some(library) = std::env::var_os(ROCKSDB_LIBRARY).map(PathBuf::from) else {
         return;
     };
-    let ours = library
+    let is_managed = library
         .parent()
-        .is_some_and(|shelf| shelf.ends_with("roost/rocksdb"));
+        .is_some_and(|parent| parent.ends_with("roost/rocksdb"));
     let key = library.file_name().unwrap_or_default().to_string_lossy();
     let lock = std::fs::read_to_string(LOCKFILE).unwrap_or_default();
     let mut lines = lock.lines();
-    let named = lines.any(|line| line == "name = \"librocksdb-sys\"");
+    let has_package = lines.any(|line| line == "name = \"librocksdb-sys\"");
     let version = lines
         .next()
         .and_then(|line| line.strip_prefix("version = "));
-    if let (true, true, Some(version)) = (ours, named, version.map(|text| text.trim_matches('"')))
-        && !key.starts_with(&format!("{version}-"))
+    if let (true, true, Some(version)) = (
+        is_managed,
+        has_package,
+        version.map(|text| text.trim_matches('"')),
+    ) && !key.starts_with(&format!("{version}-"))
     {
         println!(
             "cargo::error=the lockfile needs librocksdb-sys {version}, and .cargo/rocksdb.toml names a library compiled \

@@ -11,7 +11,7 @@ use crate::{demo, packages};
 /// The profile of a release, so that the measured build is the shipped one.
 const PROFILE: &str = "release";
 /// The other systems, and strace, which counts their sync calls: a file, and the Debian package that contains it.
-const PEERS: [(&str, &str); 6] = [
+const BASELINE_TOOLS: [(&str, &str); 6] = [
     ("/usr/sbin/nats-server", "nats-server"),
     ("/usr/sbin/nginx", "nginx"),
     ("/usr/sbin/ejabberdctl", "ejabberd"),
@@ -21,7 +21,7 @@ const PEERS: [(&str, &str); 6] = [
 ];
 
 /// The same for the tools that draw flame graphs.
-const DRAWS: [(&str, &str); 2] = [
+const FLAME_GRAPH_TOOLS: [(&str, &str); 2] = [
     ("/usr/bin/perf", "linux-perf"),
     (
         "/usr/share/perl5/Devel/NYTProf/flamegraph.pl",
@@ -42,13 +42,13 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
         return run(tables.current_dir(&workspace.root));
     }
     let tools: &[_] = match options {
-        options if options.contains(&"--peers") => &PEERS,
-        options if options.iter().any(|option| option.starts_with("--flame")) => &DRAWS,
+        options if options.contains(&"--peers") => &BASELINE_TOOLS,
+        options if options.iter().any(|option| option.starts_with("--flame")) => &FLAME_GRAPH_TOOLS,
         _ => &[],
     };
-    let absent = tools.iter().filter(|(file, _)| !Path::new(file).exists());
-    let absent: Vec<&str> = absent.map(|(_, package)| *package).collect();
-    packages::install_without_services(&absent)?;
+    let missing = tools.iter().filter(|(file, _)| !Path::new(file).exists());
+    let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
+    packages::install_without_services(&missing)?;
     if options.contains(&"--tls") || options.contains(&"--peers") {
         // It makes the certificate.
         packages::ensure_openssl()?;

@@ -19,7 +19,7 @@ const TOOLS: &[(&str, &str)] = &[
 ];
 
 /// Whether nodes can have hosts of their own here. Some systems and containers forbid that to users without root.
-pub(crate) fn has_hosts() -> bool {
+pub(crate) fn has_network_namespaces() -> bool {
     let mut unshare = Command::new("unshare");
     unshare.args(["--user", "--map-root-user", "--net", "--mount", "true"]);
     packages::is_root() || output(&mut unshare).is_ok()
@@ -50,9 +50,9 @@ pub(crate) fn upgrade(workspace: &Workspace, options: &[&str]) -> Result<()> {
 
 fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     if !options.contains(&"--list") {
-        packages::install(&missing())?;
+        packages::install(&missing_packages())?;
         ensure!(
-            has_hosts(),
+            has_network_namespaces(),
             "this system gives network namespaces only to root: run as root"
         );
         // One device of each run is the SDK.
@@ -66,14 +66,14 @@ fn prepare(workspace: &Workspace, options: &[&str]) -> Result<Command> {
     }
     // The matrix is a file of the checkout.
     chaos.current_dir(&workspace.root);
-    let says = |name: &str| {
+    let has_option = |name: &str| {
         let mut options = options.iter().map(|option| option.split('=').next());
         options.any(|option| option == Some(name))
     };
-    if says("--matrix") {
+    if has_option("--matrix") {
         chaos.args(["--commit", commit(workspace)?.trim()]);
     }
-    if !says("--out") {
+    if !has_option("--out") {
         chaos.arg("--out").arg(workspace.target.join("chaos"));
     }
     Ok(chaos)
@@ -86,8 +86,8 @@ pub(crate) fn commit(workspace: &Workspace) -> Result<String> {
     output(git.current_dir(&workspace.root)).context("the commit under test")
 }
 
-fn missing() -> Vec<&'static str> {
-    let absent = |files: &str| !files.split(' ').any(|file| Path::new(file).exists());
-    let tools = TOOLS.iter().filter(|(files, _)| absent(files));
+fn missing_packages() -> Vec<&'static str> {
+    let is_missing = |files: &str| !files.split(' ').any(|file| Path::new(file).exists());
+    let tools = TOOLS.iter().filter(|(files, _)| is_missing(files));
     tools.map(|(_, package)| *package).collect()
 }

@@ -15,7 +15,7 @@ use crate::packages::{
     ensure_browser, ensure_javascript, ensure_openssl, ensure_prometheus, ensure_proxies,
     ensure_python, ensure_strace, ensure_xmpp_clients, is_root, path_with_node,
 };
-use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, output, run, shown};
+use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, format_command, output, run};
 use crate::{chaos, dependencies, docs, fuzz, help, instruction_counts, next_level, rocksdb, web};
 
 /// The package whose tests start processes. Its directory has the same name.
@@ -27,13 +27,13 @@ const ROOT_TESTS: &str = "root";
 
 /// Tests of the node that are separate checks here, by the beginning of their names.
 const SIMULATION: &str = "simulation::";
-const TEETH: &str = "mutation_tests::";
+const MUTATION_TESTS: &str = "mutation_tests::";
 
 /// Scenarios that together have every fault at least once. A test next to the scenarios makes sure of that.
 const ALL_FAULTS: &str = "smoke,wan,kill-half,kill-minority+pair+triple,accounts,backup-restore+mixed-versions,membership";
 
 /// Those of them that need no root.
-const WITHOUT_ROOT: &str =
+const ROOTLESS_FAULTS: &str =
     "rootless,wan,kill-half,kill-minority,accounts,backup-restore+mixed-versions,membership";
 
 /// How long libFuzzer runs for each target in the full run. The unit tests play fixed inputs in every run.
@@ -42,9 +42,9 @@ const FUZZ_SECONDS: u64 = 30;
 /// Environment variable with the seed of randomized tests. `.cargo/config.toml` sets the default.
 const SEED_VARIABLE: &str = "PROPTEST_RNG_SEED";
 
-struct Done {
+struct CheckResult {
     name: &'static str,
-    took: Duration,
+    elapsed: Duration,
     passed: bool,
 }
 
@@ -55,14 +55,14 @@ struct Done {
 /// When the checkout cannot be read. A failed check is not an error.
 pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
     // A plain `cargo build` before any xtask has compiled it.
-    let before = rocksdb::compiled(&workspace.target).len();
+    let rocksdb_builds = rocksdb::completed_builds(&workspace.target).len();
     let seed = full.then(random_seed);
     print_seed(seed);
-    let mut done = vec![
+    let mut results = vec![
         check("format", || {
             run(workspace.cargo().args(["fmt", "--all", "--check"]))
         }),
-        check("dependencies", || dependencies::review(workspace)),
+        check("dependencies", || dependencies::audit(workspace)),
         check("example of a changed format", || {
             next_level::check(workspace)
         }),
@@ -70,45 +70,45 @@ pub(crate) fn run_all(workspace: &Workspace, full: bool) -> Result<bool> {
     ];
     let build = check("build", || build(workspace));
     let built = build.passed;
-    done.push(build);
+    results.push(build);
     if built {
         let processes = integration_tests(&workspace.root.join(PROCESS_TESTS))?;
         let others = other_integration_tests(workspace)?;
-        done.push(check("unit and property tests", || {
+        results.push(check("unit and property tests", || {
             unit_tests(workspace, &others, seed)
         }));
-        done.push(check("web", || web::test(workspace)));
-        done.push(check("instruction counts", || {
+        results.push(check("web", || web::test(workspace)));
+        results.push(check("instruction counts", || {
             instruction_counts::check(workspace)
         }));
-        done.push(check("help", || help::check(workspace)));
-        done.push(check("documentation", || docs::check(workspace)));
-        done.push(check("documentation tests", || {
+        results.push(check("help", || help::check(workspace)));
+        results.push(check("documentation", || docs::check(workspace)));
+        results.push(check("documentation tests", || {
             documentation_tests(workspace)
         }));
-        done.push(check("simulation", || simulation(workspace, seed)));
-        done.push(check("mutation tests", || {
-            node_tests(workspace, TEETH, &[])
+        results.push(check("simulation", || simulation(workspace, seed)));
+        results.push(check("mutation tests", || {
+            node_tests(workspace, MUTATION_TESTS, &[])
         }));
-        done.push(check("process tests", || {
+        results.push(check("process tests", || {
             process_tests(workspace, processes, seed)
         }));
-        done.push(check("chaos", || attacks(workspace, full)));
+        results.push(check("chaos", || chaos_tests(workspace, full)));
         if full {
-            done.push(check("fuzzing", || fuzz::run_all(workspace, FUZZ_SECONDS)));
+            results.push(check("fuzzing", || fuzz::run_all(workspace, FUZZ_SECONDS)));
         }
     }
-    done.push(check("RocksDB compiled once", || {
-        let compiled = rocksdb::compiled(&workspace.target).len();
+    results.push(check("RocksDB compiled once", || {
+        let compiled = rocksdb::completed_builds(&workspace.target).len();
         anyhow::ensure!(
-            compiled <= before,
+            compiled <= rocksdb_builds,
             "RocksDB was compiled again: does .cargo/config.toml include .cargo/rocksdb.toml?"
         );
         Ok(())
     }));
-    summarise(&done);
+    print_summary(&results);
     print_seed(seed);
-    Ok(done.iter().all(|check| check.passed))
+    Ok(results.iter().all(|check| check.passed))
 }
 
 /// Returns a 32-bit seed, so that tests can add offsets to it without overflow.
@@ -122,34 +122,51 @@ fn print_seed(seed: Option<u64>) {
     }
 }
 
-fn check(name: &'static str, body: impl FnOnce() -> Result<()>) -> Done {
+fn check(name: &'static str, body: impl FnOnce() -> Result<()>) -> CheckResult {
     println!("\n== {name}");
     let start = Instant::now();
     let result = body();
-    let took = start.elapsed();
+    let elapsed = start.elapsed();
     if let Err(error) = &result {
         println!("{error:#}");
     }
     let passed = result.is_ok();
-    println!("== {name}: {} in {}", verdict(passed), minutes(took));
-    Done { name, took, passed }
+    println!(
+        "== {name}: {} in {}",
+        verdict(passed),
+        format_duration(elapsed)
+    );
+    CheckResult {
+        name,
+        elapsed,
+        passed,
+    }
 }
 
 fn verdict(passed: bool) -> &'static str {
     if passed { "passed" } else { "FAILED" }
 }
 
-fn summarise(done: &[Done]) {
+fn print_summary(results: &[CheckResult]) {
     println!("\n== summary");
-    for Done { name, took, passed } in done {
-        println!("{}  {name}, {}", verdict(*passed), minutes(*took));
+    for CheckResult {
+        name,
+        elapsed,
+        passed,
+    } in results
+    {
+        println!(
+            "{}  {name}, {}",
+            verdict(*passed),
+            format_duration(*elapsed)
+        );
     }
-    let total = done.iter().map(|check| check.took).sum();
-    println!("{} checks in {}", done.len(), minutes(total));
+    let total = results.iter().map(|check| check.elapsed).sum();
+    println!("{} checks in {}", results.len(), format_duration(total));
 }
 
 /// A duration for people: `4 min 09 s`.
-fn minutes(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     match (duration.as_secs() / 60, duration.as_secs() % 60) {
         (0, _) => format!("{:.1} s", duration.as_secs_f64()),
         (minutes, seconds) => format!("{minutes} min {seconds:02} s"),
@@ -157,7 +174,7 @@ fn minutes(duration: Duration) -> String {
 }
 
 fn lints(workspace: &Workspace) -> Result<()> {
-    let mut clippy = in_workspace(workspace, "clippy");
+    let mut clippy = workspace_command(workspace, "clippy");
     run(clippy.args([
         "--profile",
         PROFILE,
@@ -170,7 +187,7 @@ fn lints(workspace: &Workspace) -> Result<()> {
 
 /// Builds all targets, including tests, so that the binary has exactly the same dependencies as the tests.
 fn build(workspace: &Workspace) -> Result<()> {
-    let mut build = in_workspace(workspace, "build");
+    let mut build = workspace_command(workspace, "build");
     build.args(FEATURES);
     run(build.args(["--profile", PROFILE, "--all-targets"]))
 }
@@ -178,12 +195,12 @@ fn build(workspace: &Workspace) -> Result<()> {
 fn unit_tests(workspace: &Workspace, integration: &[String], seed: Option<u64>) -> Result<()> {
     let mut tests = tests(workspace);
     tests.envs(seed.map(|seed| (SEED_VARIABLE, seed.to_string())));
-    choose(tests.args(["--lib", "--bins"]), integration);
-    run(tests.args(["--", "--skip", SIMULATION, "--skip", TEETH]))
+    select_suites(tests.args(["--lib", "--bins"]), integration);
+    run(tests.args(["--", "--skip", SIMULATION, "--skip", MUTATION_TESTS]))
 }
 
 fn documentation_tests(workspace: &Workspace) -> Result<()> {
-    let mut tests = in_workspace(workspace, "test");
+    let mut tests = workspace_command(workspace, "test");
     tests.args(FEATURES);
     run(tests.args(["--profile", PROFILE, "--doc"]))
 }
@@ -199,15 +216,15 @@ fn simulation(workspace: &Workspace, seed: Option<u64>) -> Result<()> {
 
 /// Runs the node's tests with such names one after the other, and shows their output: they start processes of their
 /// own, and count. Fails if there are no such tests, because a changed name would otherwise look like passed tests.
-fn node_tests(workspace: &Workspace, names: &str, variables: &[(&str, &str)]) -> Result<()> {
+fn node_tests(workspace: &Workspace, filter: &str, variables: &[(&str, &str)]) -> Result<()> {
     let tests = || {
-        let mut tests = in_workspace(workspace, "test");
+        let mut tests = workspace_command(workspace, "test");
         tests.args(FEATURES);
-        tests.args(["--profile", PROFILE, "--test", NODE_TESTS, "--", names]);
+        tests.args(["--profile", PROFILE, "--test", NODE_TESTS, "--", filter]);
         tests
     };
-    let there = output(tests().arg("--list"))?;
-    anyhow::ensure!(there.contains(": test"), "there are no tests {names}");
+    let listing = output(tests().arg("--list"))?;
+    anyhow::ensure!(listing.contains(": test"), "there are no tests {filter}");
     let mut tests = tests();
     tests
         .args(["--include-ignored", "--nocapture", "--test-threads=1"])
@@ -222,7 +239,7 @@ fn process_tests(
     mut integration: Vec<String>,
     seed: Option<u64>,
 ) -> Result<()> {
-    integration.retain(|name| fits(name, seed.is_some(), is_root()));
+    integration.retain(|name| can_run(name, seed.is_some(), is_root()));
     ensure_python()?;
     ensure_javascript()?;
     ensure_browser()?;
@@ -242,27 +259,27 @@ fn process_tests(
     tests.env("ROOST_BIN", workspace.binaries().join("roost"));
     tests.env("ROOST_WEB", web::build(workspace)?);
     tests.env("PATH", path_with_node(&workspace.target)?);
-    run(choose(&mut tests, &integration))
+    run(select_suites(&mut tests, &integration))
 }
 
 /// Every fault with a fixed seed; in the full run all again, for longer and with another seed, and an upgrade that
 /// changes formats. Without root only the faults that do not need it.
-fn attacks(workspace: &Workspace, full: bool) -> Result<()> {
-    if !chaos::has_hosts() {
+fn chaos_tests(workspace: &Workspace, full: bool) -> Result<()> {
+    if !chaos::has_network_namespaces() {
         println!("not run: this system gives network namespaces only to root; run as root");
         return Ok(());
     }
-    let attack = |scenarios, seed, hold| {
-        let words = ["--scenario", scenarios, "--seed", seed, "--hold", hold];
-        chaos::run_with(workspace, &words)
+    let run_scenarios = |scenarios, seed, hold| {
+        let args = ["--scenario", scenarios, "--seed", seed, "--hold", hold];
+        chaos::run_with(workspace, &args)
     };
     if !is_root() {
         println!("not run: faults that mount disks or limit memory; run as root");
-        return attack(WITHOUT_ROOT, "1", "2");
+        return run_scenarios(ROOTLESS_FAULTS, "1", "2");
     }
-    attack(ALL_FAULTS, "1", "2")?;
+    run_scenarios(ALL_FAULTS, "1", "2")?;
     if full {
-        attack(ALL_FAULTS, "2", "6")?;
+        run_scenarios(ALL_FAULTS, "2", "6")?;
         chaos::upgrade(workspace, &["--seed", "3"])
     } else {
         Ok(())
@@ -270,7 +287,7 @@ fn attacks(workspace: &Workspace, full: bool) -> Result<()> {
 }
 
 /// Whether a suite can run. A suite that is left out is named, and counts nowhere as passed.
-fn fits(name: &str, full: bool, root: bool) -> bool {
+fn can_run(name: &str, full: bool, root: bool) -> bool {
     match name {
         FULL_TESTS if !full => println!("not run: {name}, which takes long; add --full"),
         ROOT_TESTS if !root => println!("not run: {name}, which mounts file systems; run as root"),
@@ -279,11 +296,11 @@ fn fits(name: &str, full: bool, root: bool) -> bool {
     false
 }
 
-fn choose<'a>(tests: &'a mut Command, integration: &[String]) -> &'a mut Command {
+fn select_suites<'a>(tests: &'a mut Command, integration: &[String]) -> &'a mut Command {
     for name in integration {
         tests.args(["--test", name]);
     }
-    println!("{}", shown(tests));
+    println!("{}", format_command(tests));
     tests
 }
 
@@ -303,7 +320,7 @@ fn tests(workspace: &Workspace) -> Command {
         nextest.args(FEATURES);
         return nextest;
     }
-    let mut test = in_workspace(workspace, "test");
+    let mut test = workspace_command(workspace, "test");
     test.args(FEATURES);
     test.args(["--no-fail-fast", "--profile", PROFILE]);
     test
@@ -318,7 +335,7 @@ fn has_nextest(workspace: &Workspace) -> bool {
     version.status().is_ok_and(|status| status.success())
 }
 
-fn in_workspace(workspace: &Workspace, command: &str) -> Command {
+fn workspace_command(workspace: &Workspace, command: &str) -> Command {
     let mut cargo = workspace.cargo();
     cargo.args([command, "--locked", "--workspace"]);
     cargo
@@ -381,21 +398,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_for_people() {
-        assert_eq!(minutes(Duration::from_millis(1_240)), "1.2 s");
-        assert_eq!(minutes(Duration::from_secs(249)), "4 min 09 s");
+    fn formats_durations() {
+        assert_eq!(format_duration(Duration::from_millis(1_240)), "1.2 s");
+        assert_eq!(format_duration(Duration::from_secs(249)), "4 min 09 s");
     }
 
     #[test]
-    fn suites_that_the_machine_cannot_run_are_left_out() {
-        let suites = |full, root| ["full", "process", "root"].map(|name| fits(name, full, root));
+    fn skips_suites_that_cannot_run() {
+        let suites = |full, root| ["full", "process", "root"].map(|name| can_run(name, full, root));
         assert_eq!(suites(false, false), [false, true, false]);
         assert_eq!(suites(false, true), [false, true, true]);
         assert_eq!(suites(true, true), [true, true, true]);
     }
 
     #[test]
-    fn integration_tests_are_found_as_cargo_finds_them() -> Result<()> {
+    fn discovers_integration_tests_like_cargo() -> Result<()> {
         let package = std::env::temp_dir().join(format!("xtask-tests-{}", std::process::id()));
         fs::create_dir_all(package.join("tests/simulation"))?;
         fs::create_dir_all(package.join("tests/support"))?;

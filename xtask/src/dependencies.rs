@@ -14,7 +14,7 @@ use crate::{licence, unused};
 /// The kinds of dependencies from which the tests and binaries of this platform are built.
 const EDGES: &str = "normal,build,dev";
 /// Packages of which one program must not contain two versions: that would be two runtimes, two wire formats or two stores.
-const SINGLE: [&str; 8] = [
+const SINGLE_VERSION: [&str; 8] = [
     "bytes", "hyper", "openraft", "prost", "rocksdb", "rustls", "tokio", "tonic",
 ];
 
@@ -23,21 +23,24 @@ const SINGLE: [&str; 8] = [
 /// # Errors
 ///
 /// Names each package that does not pass.
-pub(crate) fn review(workspace: &Workspace) -> Result<()> {
+pub(crate) fn audit(workspace: &Workspace) -> Result<()> {
     let packages = packages(workspace)?;
-    let mut complaints = complaints(&packages);
-    complaints.extend(unused::complaints(&workspace.root)?);
+    let mut violations = find_violations(&packages);
+    violations.extend(unused::find_unused(&workspace.root)?);
     let in_binaries = features(workspace, "normal,build")?;
-    complaints.extend(compiled_twice(&in_binaries, &features(workspace, EDGES)?));
-    if complaints.is_empty() {
+    violations.extend(feature_mismatches(
+        &in_binaries,
+        &features(workspace, EDGES)?,
+    ));
+    if violations.is_empty() {
         println!(
             "{} packages: licences accepted, none of {} twice, none unused",
             packages.len(),
-            SINGLE.join(", ")
+            SINGLE_VERSION.join(", ")
         );
         return Ok(());
     }
-    bail!("{}", complaints.join("\n"))
+    bail!("{}", violations.join("\n"))
 }
 
 /// A package as `cargo tree` names it, and its licence.
@@ -71,7 +74,7 @@ fn tree(workspace: &Workspace, edges: &str, format: &str) -> Result<Packages> {
 
 /// Packages that tests compile with other features than binaries do. A build of both compiles these packages twice, and
 /// everything that depends on them.
-fn compiled_twice(in_binaries: &Packages, in_all: &Packages) -> Vec<String> {
+fn feature_mismatches(in_binaries: &Packages, in_all: &Packages) -> Vec<String> {
     let names: BTreeSet<&String> = in_binaries.iter().map(|(package, _)| package).collect();
     let differing = in_binaries.symmetric_difference(in_all);
     let shared = differing.filter(|(package, _)| names.contains(package));
@@ -82,27 +85,27 @@ fn compiled_twice(in_binaries: &Packages, in_all: &Packages) -> Vec<String> {
         .collect()
 }
 
-fn complaints(packages: &Packages) -> Vec<String> {
+fn find_violations(packages: &Packages) -> Vec<String> {
     let rejected = packages
         .iter()
         .filter(|(_, expression)| !licence::is_accepted(expression));
     let rejected = rejected
         .map(|(package, expression)| format!("{package}: licence {expression:?} is not accepted"));
-    rejected.chain(doubled(packages)).collect()
+    rejected.chain(duplicate_versions(packages)).collect()
 }
 
-fn doubled(packages: &Packages) -> impl Iterator<Item = String> {
+fn duplicate_versions(packages: &Packages) -> impl Iterator<Item = String> {
     let mut versions: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (package, _) in packages {
-        let mut words = package.split(' ');
-        if let (Some(name), Some(version)) = (words.next(), words.next()) {
+        let mut fields = package.split(' ');
+        if let (Some(name), Some(version)) = (fields.next(), fields.next()) {
             versions.entry(name).or_default().insert(version);
         }
     }
-    let doubled = versions
+    let duplicated = versions
         .into_iter()
-        .filter(|(name, versions)| SINGLE.contains(name) && versions.len() > 1);
-    doubled.map(|(name, versions)| {
+        .filter(|(name, versions)| SINGLE_VERSION.contains(name) && versions.len() > 1);
+    duplicated.map(|(name, versions)| {
         let versions: Vec<&str> = versions.into_iter().collect();
         format!(
             "{name} has more than one version: {} (see `cargo tree --duplicates`)",
@@ -122,38 +125,38 @@ mod tests {
     }
 
     #[test]
-    fn accepted_single_packages_pass() {
+    fn accepts_allowed_licenses_and_versions() {
         let packages = packages(&[
             ("tokio v1.2.0", "MIT"),
             ("rand v0.8.0", "MIT"),
             ("rand v0.9.0", "MIT"),
         ]);
-        assert!(complaints(&packages).is_empty());
+        assert!(find_violations(&packages).is_empty());
     }
 
     #[test]
-    fn features_that_only_tests_want_are_named() {
+    fn reports_test_only_features() {
         let binaries = packages(&[("tokio v1.2.0", "full"), ("bytes v1.0.0", "std")]);
         let mut all = binaries.clone();
-        assert!(compiled_twice(&binaries, &all).is_empty());
+        assert!(feature_mismatches(&binaries, &all).is_empty());
         all.insert(("proptest v1.0.0".to_owned(), "std".to_owned()));
-        assert!(compiled_twice(&binaries, &all).is_empty());
+        assert!(feature_mismatches(&binaries, &all).is_empty());
         all.insert(("tokio v1.2.0".to_owned(), "full,test-util".to_owned()));
-        assert_eq!(compiled_twice(&binaries, &all).len(), 1);
+        assert_eq!(feature_mismatches(&binaries, &all).len(), 1);
     }
 
     #[test]
-    fn a_rejected_licence_and_a_second_version_are_named() {
+    fn reports_disallowed_license_and_duplicate_version() {
         let packages = packages(&[
             ("a v1.0.0", "GPL-3.0"),
             ("tokio v0.3.0", "MIT"),
             ("tokio v1.2.0", "MIT"),
         ]);
-        let complaints = complaints(&packages);
+        let violations = find_violations(&packages);
         assert!(
-            complaints.len() == 2 && complaints[0].starts_with("a v1.0.0"),
-            "{complaints:?}"
+            violations.len() == 2 && violations[0].starts_with("a v1.0.0"),
+            "{violations:?}"
         );
-        assert!(complaints[1].contains("v0.3.0, v1.2.0"), "{complaints:?}");
+        assert!(violations[1].contains("v0.3.0, v1.2.0"), "{violations:?}");
     }
 }

@@ -18,14 +18,14 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     let mut list = Command::new("git");
     list.args(["ls-files", "*.md"]).current_dir(&workspace.root);
     let roost = workspace.binaries().join("roost");
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for page in output(&mut list)?.lines() {
         let file = workspace.root.join(page);
         let text = fs::read_to_string(&file).with_context(|| page.to_owned())?;
-        let links = links(&text).filter(|link| !leads_somewhere(&file, link));
-        let calls = commands(&text, "roost ").filter(|words| !parses(&roost, words));
-        let tasks = commands(&text, "cargo xtask ").filter(|words| !is_task(words));
-        wrong.extend(
+        let links = links(&text).filter(|link| !is_valid_link(&file, link));
+        let calls = commands(&text, "roost ").filter(|args| !is_valid_roost_command(&roost, args));
+        let tasks = commands(&text, "cargo xtask ").filter(|args| !is_valid_xtask_command(args));
+        problems.extend(
             links
                 .chain(calls)
                 .chain(tasks)
@@ -33,9 +33,9 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
         );
     }
     ensure!(
-        wrong.is_empty(),
+        problems.is_empty(),
         "wrong links or commands:\n{}",
-        wrong.join("\n")
+        problems.join("\n")
     );
     Ok(())
 }
@@ -49,7 +49,7 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
     targets.filter(|target| !target.contains(':'))
 }
 
-fn leads_somewhere(page: &Path, link: &str) -> bool {
+fn is_valid_link(page: &Path, link: &str) -> bool {
     let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = match path {
         "" => page.to_owned(),
@@ -73,38 +73,38 @@ fn anchors(text: &str) -> impl Iterator<Item = String> {
 }
 
 /// The words after a program's name, wherever a page calls it.
-fn commands<'a>(text: &'a str, program: &'a str) -> impl Iterator<Item = &'a str> {
-    let places = text.lines().flat_map(move |line| {
-        line.match_indices(program)
+fn commands<'a>(text: &'a str, binary: &'a str) -> impl Iterator<Item = &'a str> {
+    let occurrences = text.lines().flat_map(move |line| {
+        line.match_indices(binary)
             .map(move |(at, _)| line.split_at(at))
     });
-    places.filter_map(move |(before, call)| {
-        let is_called = before.ends_with(['`', '/', '('])
+    occurrences.filter_map(move |(before, call)| {
+        let is_invocation = before.ends_with(['`', '/', '('])
             || matches!(
                 before.split(' ').rfind(|word| !word.is_empty()),
                 None | Some("sudo" | "-E" | "|")
             );
-        let words = call[program.len()..]
+        let args = call[binary.len()..]
             .split(['`', '|', '>', '#', ')'])
             .next()?;
         // `COMMAND` stands for any.
-        (is_called && words.starts_with(char::is_lowercase)).then_some(words.trim())
+        (is_invocation && args.starts_with(char::is_lowercase)).then_some(args.trim())
     })
 }
 
 /// Whether `roost` knows the command and its options. With `--help` it does nothing. `PHONE` and `$GROUP` stand for a value.
-fn parses(roost: &Path, words: &str) -> bool {
+fn is_valid_roost_command(roost: &Path, args: &str) -> bool {
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("\"$0\" {} --help", words.to_lowercase())]);
+    shell.args(["-c", &format!("\"$0\" {} --help", args.to_lowercase())]);
     output(shell.arg(roost).env("group", "friends")).is_ok()
 }
 
 /// The same for `cargo xtask`. What follows `--` is for another program.
-fn is_task(words: &str) -> bool {
-    let mut words = words.split(" -- ").next().unwrap_or_default().split(' ');
-    let command = words.next().unwrap_or_default();
-    let text = help::of(command).unwrap_or(USAGE);
-    let mut options = words.filter(|word| word.starts_with("--"));
+fn is_valid_xtask_command(args: &str) -> bool {
+    let mut args = args.split(" -- ").next().unwrap_or_default().split(' ');
+    let command = args.next().unwrap_or_default();
+    let text = help::text_for(command).unwrap_or(USAGE);
+    let mut options = args.filter(|word| word.starts_with("--"));
     USAGE.contains(&format!("\n  {command} ")) && options.all(|option| text.contains(option))
 }
 
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_and_commands_are_found() {
+    fn extracts_links_and_commands() {
         let text = "# A `b` c\n[x](#a-b-c) [y](https://z)\nThe roost flies: `roost node list`\nsudo -E roost status  # all\n";
         assert_eq!(links(text).collect::<Vec<_>>(), ["#a-b-c"]);
         assert_eq!(anchors(text).next().as_deref(), Some("a-b-c"));
@@ -122,8 +122,8 @@ mod tests {
     }
 
     #[test]
-    fn unknown_tasks_and_options_are_found() {
-        assert!(is_task("up -- --tls") && is_task("chaos --seed 7"));
-        assert!(!is_task("fly") && !is_task("chaos --fly"));
+    fn rejects_unknown_tasks_and_options() {
+        assert!(is_valid_xtask_command("up -- --tls") && is_valid_xtask_command("chaos --seed 7"));
+        assert!(!is_valid_xtask_command("fly") && !is_valid_xtask_command("chaos --fly"));
     }
 }

@@ -12,12 +12,12 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::workspace::{PROFILE, Workspace, output, run};
 
 /// How long each target runs by default.
-const SECONDS: u64 = 60;
+const DEFAULT_SECONDS: u64 = 60;
 /// The line of libFuzzer that tells how many inputs it has tried.
-const INPUTS: &str = "stat::number_of_executed_units:";
+const INPUT_COUNT_PREFIX: &str = "stat::number_of_executed_units:";
 /// libFuzzer's options: it also follows how close compared values are, and has limits for the length of an input in bytes, for
 /// memory in MiB and for the time of an input in seconds.
-const OPTIONS: [&str; 4] = [
+const LIBFUZZER_OPTIONS: [&str; 4] = [
     "-max_len=4096",
     "-use_value_profile=1",
     "-rss_limit_mb=2048",
@@ -32,13 +32,13 @@ const OPTIONS: [&str; 4] = [
 pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
     let (seconds, target) = match options {
         ["--seconds", seconds, rest @ ..] => (seconds.parse()?, rest),
-        rest => (SECONDS, rest),
+        rest => (DEFAULT_SECONDS, rest),
     };
     match target {
         [] => run_all(workspace, seconds),
         [target] if !target.starts_with('-') => {
-            let program = build(workspace)?;
-            run_target(workspace, &program, target, seconds)
+            let binary = build(workspace)?;
+            run_target(workspace, &binary, target, seconds)
         }
         _ => bail!("usage: cargo xtask fuzz [--seconds N] [TARGET]"),
     }
@@ -50,12 +50,12 @@ pub(crate) fn run_with(workspace: &Workspace, options: &[&str]) -> Result<()> {
 ///
 /// As [`run_with`].
 pub(crate) fn run_all(workspace: &Workspace, seconds: u64) -> Result<()> {
-    let program = build(workspace)?;
-    let targets = output(&mut Command::new(&program))?;
+    let binary = build(workspace)?;
+    let targets = output(&mut Command::new(&binary))?;
     ensure!(!targets.is_empty(), "there are no targets");
     let mut failures = Vec::new();
     for target in targets.lines() {
-        if let Err(error) = run_target(workspace, &program, target, seconds) {
+        if let Err(error) = run_target(workspace, &binary, target, seconds) {
             println!("{error:#}");
             failures.push(target);
         }
@@ -79,22 +79,24 @@ fn build(workspace: &Workspace) -> Result<std::path::PathBuf> {
 
 /// Everything of a target is in `fuzz/TARGET` in the target directory: the inputs that reached new code, which the next run
 /// begins with, those that failed, and the log.
-fn run_target(workspace: &Workspace, program: &Path, target: &str, seconds: u64) -> Result<()> {
+fn run_target(workspace: &Workspace, binary: &Path, target: &str, seconds: u64) -> Result<()> {
     let directory = workspace.target.join("fuzz").join(target);
     fs::create_dir_all(&directory)?;
     let log = directory.join("log");
-    let status = Command::new(program)
+    let status = Command::new(binary)
         .current_dir(&directory)
         .env("ROOST_FUZZ_TARGET", target)
         .args(["corpus", "-print_final_stats=1"])
         .arg(format!("-max_total_time={seconds}"))
-        .args(OPTIONS)
+        .args(LIBFUZZER_OPTIONS)
         .stderr(File::create(&log)?)
         .status()
-        .with_context(|| format!("cannot start {}", program.display()))?;
+        .with_context(|| format!("cannot start {}", binary.display()))?;
     let text = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
     if status.success() {
-        let inputs = text.lines().find_map(|line| line.strip_prefix(INPUTS));
+        let inputs = text
+            .lines()
+            .find_map(|line| line.strip_prefix(INPUT_COUNT_PREFIX));
         println!("{target}: {} inputs", inputs.unwrap_or("no").trim());
         return Ok(());
     }

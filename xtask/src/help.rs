@@ -8,10 +8,10 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::workspace::{Workspace, output, shown};
+use crate::workspace::{Workspace, format_command, output};
 
 /// Commands whose options are those of a binary: the binary with its subcommand, and what it prints.
-const TEXTS: [(&str, &[&str], &str); 3] = [
+const HELP_TEXTS: [(&str, &[&str], &str); 3] = [
     ("chaos", &["chaos"], include_str!("../help/chaos.txt")),
     (
         "bench",
@@ -26,14 +26,14 @@ const TEXTS: [(&str, &[&str], &str); 3] = [
 ];
 
 /// Whether a command line asks for help instead of work.
-pub(crate) fn is_asked(command: &str, options: &[&str]) -> bool {
-    let asks = |word: &&str| matches!(*word, "--help" | "-h");
-    command == "help" || asks(&command) || options.iter().any(asks)
+pub(crate) fn is_requested(command: &str, options: &[&str]) -> bool {
+    let is_help_flag = |arg: &&str| matches!(*arg, "--help" | "-h");
+    command == "help" || is_help_flag(&command) || options.iter().any(is_help_flag)
 }
 
 /// The help of a command that has options of its own.
-pub(crate) fn of(command: &str) -> Option<&'static str> {
-    let text = TEXTS.iter().find(|(name, ..)| *name == command);
+pub(crate) fn text_for(command: &str) -> Option<&'static str> {
+    let text = HELP_TEXTS.iter().find(|(name, ..)| *name == command);
     text.map(|(.., text)| text.trim_end())
 }
 
@@ -43,23 +43,23 @@ pub(crate) fn of(command: &str) -> Option<&'static str> {
 ///
 /// Names the command that writes the text again.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
-    for (name, words, text) in TEXTS {
-        let binary = workspace.binaries().join(words[0]);
+    for (name, args, text) in HELP_TEXTS {
+        let binary = workspace.binaries().join(args[0]);
         // Without a terminal the lines have the same width everywhere.
         let mut help = Command::new(&binary);
-        help.args(&words[1..]).arg("--help").env_remove("COLUMNS");
+        help.args(&args[1..]).arg("--help").env_remove("COLUMNS");
         let file = Path::new("xtask/help").join(name).with_extension("txt");
         ensure!(
             output(&mut help)? == text,
             "{} differs from the help of {name}; type: {} > {}",
             file.display(),
-            shown(&help).replacen(words[0], &binary.display().to_string(), 1),
+            format_command(&help).replacen(args[0], &binary.display().to_string(), 1),
             file.display()
         );
     }
     println!(
         "{} help texts are the same as those of the binaries",
-        TEXTS.len()
+        HELP_TEXTS.len()
     );
     Ok(())
 }
@@ -69,16 +69,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn help_is_asked_anywhere_in_a_line() {
-        assert!(is_asked("help", &[]));
-        assert!(is_asked("--help", &[]));
-        assert!(is_asked("chaos", &["--seed", "1", "-h"]));
-        assert!(!is_asked("chaos", &["--list"]));
+    fn detects_help_flag_in_any_position() {
+        assert!(is_requested("help", &[]));
+        assert!(is_requested("--help", &[]));
+        assert!(is_requested("chaos", &["--seed", "1", "-h"]));
+        assert!(!is_requested("chaos", &["--list"]));
     }
 
     #[test]
-    fn commands_without_options_of_their_own_have_no_text() {
-        assert!(of("up").is_none());
-        assert!(of("chaos").is_some());
+    fn commands_without_own_options_have_no_help_text() {
+        assert!(text_for("up").is_none());
+        assert!(text_for("chaos").is_some());
     }
 }

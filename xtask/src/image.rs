@@ -33,7 +33,7 @@ pub(crate) fn build(workspace: &Workspace, options: &[&str]) -> Result<()> {
             _ => bail!("{} is no option of `image`", option.join(" ")),
         }
     }
-    let tool = tool()?;
+    let tool = find_build_tool()?;
     let mut build = Command::new(tool);
     build
         .current_dir(&workspace.root)
@@ -44,7 +44,7 @@ pub(crate) fn build(workspace: &Workspace, options: &[&str]) -> Result<()> {
             &format!("COMMIT={}", commit(workspace)?.trim()),
         ]);
     match base {
-        Some(HOST) => on_host(workspace, tool, &mut build)?,
+        Some(HOST) => use_host_toolchain(workspace, tool, &mut build)?,
         Some(image) => drop(build.args(["--build-arg", &format!("BASE={image}")])),
         None => {}
     }
@@ -53,9 +53,9 @@ pub(crate) fn build(workspace: &Workspace, options: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn tool() -> Result<&'static str> {
+fn find_build_tool() -> Result<&'static str> {
     let works =
-        |(tool, question): &&(&'static str, &str)| output(Command::new(tool).arg(question)).is_ok();
+        |(tool, probe): &&(&'static str, &str)| output(Command::new(tool).arg(probe)).is_ok();
     let found = TOOLS.iter().find(works);
     let (tool, _) = found.context("none of buildah, podman and docker works here")?;
     Ok(tool)
@@ -63,7 +63,7 @@ fn tool() -> Result<&'static str> {
 
 /// Compiles with this machine's own tools and target directory, where no registry has a base image: its directories are
 /// mounted into an empty image.
-fn on_host(workspace: &Workspace, tool: &str, build: &mut Command) -> Result<()> {
+fn use_host_toolchain(workspace: &Workspace, tool: &str, build: &mut Command) -> Result<()> {
     if tool == "docker" {
         bail!(
             "docker mounts no directories into a build: install buildah or podman, or name an image"
@@ -76,7 +76,8 @@ fn on_host(workspace: &Workspace, tool: &str, build: &mut Command) -> Result<()>
         "HOME={home} PATH={} CARGO_TARGET_DIR={target}",
         env::var("PATH")?
     );
-    make_root(&root, &variables).with_context(|| format!("cannot make {}", root.display()))?;
+    create_base_context(&root, &variables)
+        .with_context(|| format!("cannot make {}", root.display()))?;
     run(Command::new(tool)
         .args(["build", "--tag", HOST_IMAGE])
         .arg(&root))?;
@@ -89,7 +90,7 @@ fn on_host(workspace: &Workspace, tool: &str, build: &mut Command) -> Result<()>
     Ok(())
 }
 
-fn make_root(root: &Path, variables: &str) -> std::io::Result<()> {
+fn create_base_context(root: &Path, variables: &str) -> std::io::Result<()> {
     if root.exists() {
         fs::remove_dir_all(root)?;
     }

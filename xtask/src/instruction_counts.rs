@@ -16,19 +16,20 @@ use crate::packages;
 use crate::workspace::{FEATURES, NODE_TESTS, PROFILE, Workspace, output};
 
 /// The file with the figures, in the checkout.
-const FILE: &str = "node/instruction-counts.txt";
+const BASELINE_FILE: &str = "node/instruction-counts.txt";
 /// The architecture of the figures. Other processors have other instructions.
-const FIGURES_ARCH: &str = "x86_64";
+const BASELINE_ARCH: &str = "x86_64";
 /// Part of the name of every scene.
-const SCENES: &str = "::instruction_counts::";
+const BENCHMARK_MARKER: &str = "::instruction_counts::";
 /// How much a scene may differ from its figure, in percent.
 const TOLERANCE: f64 = 5.0;
 /// The same if the figures are from another compiler, which translates everything a little differently.
-const TOLERANCE_ELSEWHERE: f64 = 25.0;
+const OTHER_COMPILER_TOLERANCE: f64 = 25.0;
 
 /// Turns off work that the allocator does at certain times and so not always in the same place: it gives back pages,
 /// and checks its caches after a number of bytes.
-const UNTIMED: &str = "dirty_decay_ms:-1,muzzy_decay_ms:-1,tcache_gc_incr_bytes:1099511627776";
+const DETERMINISTIC_MALLOC_CONF: &str =
+    "dirty_decay_ms:-1,muzzy_decay_ms:-1,tcache_gc_incr_bytes:1099511627776";
 
 /// Instructions by scene.
 type Counts = BTreeMap<String, u64>;
@@ -39,31 +40,32 @@ type Counts = BTreeMap<String, u64>;
 ///
 /// When a scene takes too many more instructions than its figure, has no figure, or fails.
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
-    let Some(now) = count_all(workspace)? else {
+    let Some(current) = count_all(workspace)? else {
         return Ok(());
     };
-    let path = workspace.root.join(FILE);
-    let figures = fs::read_to_string(path)
-        .with_context(|| format!("cannot read {FILE}; `cargo xtask counts --accept` makes it"))?;
-    let (compiler, figures) = parse(&figures)?;
-    let here = compiler_here()?;
+    let path = workspace.root.join(BASELINE_FILE);
+    let baselines = fs::read_to_string(path).with_context(|| {
+        format!("cannot read {BASELINE_FILE}; `cargo xtask counts --accept` makes it")
+    })?;
+    let (compiler, baselines) = parse(&baselines)?;
+    let current_compiler = compiler_version()?;
     let mut tolerance = TOLERANCE;
-    if compiler != here {
-        tolerance = TOLERANCE_ELSEWHERE;
+    if compiler != current_compiler {
+        tolerance = OTHER_COMPILER_TOLERANCE;
         println!(
-            "NOT COMPARED CLOSELY: {FILE} is from {compiler}, and this is {here}. Only {tolerance}% more fails."
+            "NOT COMPARED CLOSELY: {BASELINE_FILE} is from {compiler}, and this is {current_compiler}. Only {tolerance}% more fails."
         );
     }
-    let Compared { table, complaints } = compare(&figures, &now, tolerance);
+    let Comparison { table, failures } = compare(&baselines, &current, tolerance);
     print!("{table}");
-    if complaints.is_empty() {
+    if failures.is_empty() {
         return Ok(());
     }
     bail!(
-        "{}\n`callgrind_annotate {}/SCENE` shows where. To accept the change: `cargo xtask counts --accept`, and commit {FILE} \
+        "{}\n`callgrind_annotate {}/SCENE` shows where. To accept the change: `cargo xtask counts --accept`, and commit {BASELINE_FILE} \
          with the reason",
-        complaints.join("\n"),
-        profiles(workspace).display()
+        failures.join("\n"),
+        profile_dir(workspace).display()
     )
 }
 
@@ -73,47 +75,47 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
 ///
 /// When a scene fails, or the file cannot be written.
 pub(crate) fn accept(workspace: &Workspace) -> Result<()> {
-    let Some(now) = count_all(workspace)? else {
+    let Some(current) = count_all(workspace)? else {
         return Ok(());
     };
-    let path = workspace.root.join(FILE);
+    let path = workspace.root.join(BASELINE_FILE);
     let before = fs::read_to_string(&path).unwrap_or_default();
-    let before = parse(&before).map(|(_, figures)| figures);
+    let before = parse(&before).map(|(_, baselines)| baselines);
     print!(
         "{}",
-        compare(&before.unwrap_or_default(), &now, TOLERANCE).table
+        compare(&before.unwrap_or_default(), &current, TOLERANCE).table
     );
-    fs::write(path, shown(&compiler_here()?, &now))
-        .with_context(|| format!("cannot write {FILE}"))?;
-    println!("{FILE} is written; commit it");
+    fs::write(path, format_baselines(&compiler_version()?, &current))
+        .with_context(|| format!("cannot write {BASELINE_FILE}"))?;
+    println!("{BASELINE_FILE} is written; commit it");
     Ok(())
 }
 
 /// Counts all scenes. On a processor without figures it prints a note and returns `None`.
 fn count_all(workspace: &Workspace) -> Result<Option<Counts>> {
-    if ARCH != FIGURES_ARCH {
-        println!("not run: counts, which has figures only for {FIGURES_ARCH}");
+    if ARCH != BASELINE_ARCH {
+        println!("not run: counts, which has figures only for {BASELINE_ARCH}");
         return Ok(None);
     }
     let found = output(Command::new("valgrind").arg("--version")).is_ok();
     packages::install(if found { &[] } else { &["valgrind"] })?;
-    let profiles = profiles(workspace);
+    let profiles = profile_dir(workspace);
     fs::create_dir_all(&profiles)?;
     let mut counts = Counts::new();
-    for program in programs(workspace)? {
-        let tests = output(Command::new(&program).arg("--list"))?;
+    for binary in test_binaries(workspace)? {
+        let tests = output(Command::new(&binary).arg("--list"))?;
         let tests = tests.lines().filter_map(|line| line.strip_suffix(": test"));
-        for scene in tests.filter(|name| name.contains(SCENES)) {
-            let count = count(&program, scene, &profiles.join(scene));
-            counts.insert(scene.to_owned(), count.context(scene.to_owned())?);
+        for benchmark in tests.filter(|name| name.contains(BENCHMARK_MARKER)) {
+            let count = count(&binary, benchmark, &profiles.join(benchmark));
+            counts.insert(benchmark.to_owned(), count.context(benchmark.to_owned())?);
         }
     }
-    ensure!(!counts.is_empty(), "there are no tests {SCENES}");
+    ensure!(!counts.is_empty(), "there are no tests {BENCHMARK_MARKER}");
     Ok(Some(counts))
 }
 
 /// The programs that may contain scenes: unit tests, and the node's other tests. They exist already if everything was built.
-fn programs(workspace: &Workspace) -> Result<Vec<PathBuf>> {
+fn test_binaries(workspace: &Workspace) -> Result<Vec<PathBuf>> {
     let mut build = workspace.cargo();
     build
         .args(["test", "--locked", "--workspace", "--no-run"])
@@ -122,29 +124,29 @@ fn programs(workspace: &Workspace) -> Result<Vec<PathBuf>> {
         .arg("--message-format=json-render-diagnostics")
         .stderr(Stdio::inherit());
     let messages = output(&mut build)?;
-    let programs = messages.lines().filter_map(|line| {
+    let binaries = messages.lines().filter_map(|line| {
         let (_, rest) = line.split_once(r#""executable":""#)?;
         rest.split('"').next().map(PathBuf::from)
     });
     // Binaries that are built for tests are one directory above.
     let tests =
-        programs.filter(|path| path.parent().is_some_and(|parent| parent.ends_with("deps")));
+        binaries.filter(|path| path.parent().is_some_and(|parent| parent.ends_with("deps")));
     Ok(tests.collect())
 }
 
 /// The directory for the profile of each scene, which is kept until the next run.
-fn profiles(workspace: &Workspace) -> PathBuf {
+fn profile_dir(workspace: &Workspace) -> PathBuf {
     workspace.target.join("counts")
 }
 
-fn count(program: &Path, scene: &str, profile: &Path) -> Result<u64> {
+fn count(binary: &Path, benchmark: &str, profile: &Path) -> Result<u64> {
     let mut valgrind = Command::new("valgrind");
     valgrind
-        .env("MALLOC_CONF", UNTIMED)
+        .env("MALLOC_CONF", DETERMINISTIC_MALLOC_CONF)
         .args(["--tool=callgrind", "--toggle-collect=*count_instructions*"])
         .arg(format!("--callgrind-out-file={}", profile.display()))
-        .arg(program)
-        .args([scene, "--exact", "--nocapture", "--test-threads=1"]);
+        .arg(binary)
+        .args([benchmark, "--exact", "--nocapture", "--test-threads=1"]);
     output(&mut valgrind)?;
     let profile = fs::read_to_string(profile)?;
     let total = profile
@@ -156,17 +158,17 @@ fn count(program: &Path, scene: &str, profile: &Path) -> Result<u64> {
         .context("nothing was counted: does it call count_instructions?")
 }
 
-fn compiler_here() -> Result<String> {
+fn compiler_version() -> Result<String> {
     Ok(output(Command::new("rustc").arg("--version"))?
         .trim()
         .to_owned())
 }
 
 /// The text of [`FILE`]: the compiler, and a line for each scene.
-fn shown(compiler: &str, counts: &Counts) -> String {
+fn format_baselines(compiler: &str, counts: &Counts) -> String {
     let lines = counts
         .iter()
-        .map(|(scene, count)| format!("{count:>12} {scene}\n"));
+        .map(|(benchmark, count)| format!("{count:>12} {benchmark}\n"));
     format!(
         "# Instructions that scenes take; docs/PERFORMANCE.md says more. `cargo xtask counts --accept` writes this file.\n\
          {compiler}\n{}",
@@ -178,35 +180,40 @@ fn parse(text: &str) -> Result<(&str, Counts)> {
     let mut lines = text.lines().filter(|line| !line.starts_with('#'));
     let compiler = lines.next().context("the compiler is missing")?;
     let counts = lines.map(|line| {
-        let (count, scene) = line.trim().split_once(' ')?;
-        Some((scene.to_owned(), count.parse().ok()?))
+        let (count, benchmark) = line.trim().split_once(' ')?;
+        Some((benchmark.to_owned(), count.parse().ok()?))
     });
     let counts: Option<Counts> = counts.collect();
-    let counts = counts.with_context(|| format!("{FILE} has a line without count and scene"))?;
+    let counts =
+        counts.with_context(|| format!("{BASELINE_FILE} has a line without count and scene"))?;
     Ok((compiler, counts))
 }
 
-struct Compared {
+struct Comparison {
     table: String,
-    complaints: Vec<String>,
+    failures: Vec<String>,
 }
 
-fn compare(figures: &Counts, now: &Counts, tolerance: f64) -> Compared {
-    let scenes: BTreeSet<&String> = figures.keys().chain(now.keys()).collect();
-    let width = scenes.iter().map(|scene| scene.len()).max().unwrap_or(0);
+fn compare(baselines: &Counts, current: &Counts, tolerance: f64) -> Comparison {
+    let benchmarks: BTreeSet<&String> = baselines.keys().chain(current.keys()).collect();
+    let width = benchmarks
+        .iter()
+        .map(|benchmark| benchmark.len())
+        .max()
+        .unwrap_or(0);
     let mut table = format!(
         "{:width$}  {:>12}  {:>12}\n",
         "instructions", "figure", "now"
     );
-    let mut complaints = Vec::new();
-    for scene in scenes {
-        let (figure, count) = (figures.get(scene), now.get(scene));
+    let mut failures = Vec::new();
+    for benchmark in benchmarks {
+        let (baseline, count) = (baselines.get(benchmark), current.get(benchmark));
         let cell = |count: Option<&u64>| count.map_or("-".to_owned(), ToString::to_string);
-        let remark = match (figure, count) {
-            (Some(&figure), Some(&count)) => {
-                let change = (count as f64 / figure as f64 - 1.0) * 100.0;
+        let remark = match (baseline, count) {
+            (Some(&baseline), Some(&count)) => {
+                let change = (count as f64 / baseline as f64 - 1.0) * 100.0;
                 if change > tolerance {
-                    complaints.push(format!("{scene} takes {change:.1}% more instructions"));
+                    failures.push(format!("{benchmark} takes {change:.1}% more instructions"));
                 }
                 if change < -tolerance {
                     format!("{change:+.1}%: better; run `cargo xtask counts --accept`")
@@ -215,14 +222,16 @@ fn compare(figures: &Counts, now: &Counts, tolerance: f64) -> Compared {
                 }
             }
             _ => {
-                complaints.push(format!("{scene} is only in {FILE}, or only in the tests"));
+                failures.push(format!(
+                    "{benchmark} is only in {BASELINE_FILE}, or only in the tests"
+                ));
                 String::new()
             }
         };
-        let (figure, count) = (cell(figure), cell(count));
-        table += &format!("{scene:width$}  {figure:>12}  {count:>12}  {remark}\n");
+        let (baseline, count) = (cell(baseline), cell(count));
+        table += &format!("{benchmark:width$}  {baseline:>12}  {count:>12}  {remark}\n");
     }
-    Compared { table, complaints }
+    Comparison { table, failures }
 }
 
 #[cfg(test)]
@@ -232,39 +241,39 @@ mod tests {
     fn counts(all: &[(&str, u64)]) -> Counts {
         let all = all
             .iter()
-            .map(|(scene, count)| ((*scene).to_owned(), *count));
+            .map(|(benchmark, count)| ((*benchmark).to_owned(), *count));
         all.collect()
     }
 
     #[test]
-    fn counts_are_read_as_they_were_written() -> Result<()> {
+    fn baselines_round_trip() -> Result<()> {
         let all = counts(&[
             ("a::instruction_counts::b", 7),
             ("a::instruction_counts::c", 123_456_789_012_345),
         ]);
-        assert_eq!(parse(&shown("rustc 1", &all))?, ("rustc 1", all));
+        assert_eq!(parse(&format_baselines("rustc 1", &all))?, ("rustc 1", all));
         assert!(parse("").is_err());
         assert!(parse("rustc 1\n12 a\nb").is_err());
         Ok(())
     }
 
     #[test]
-    fn only_what_grows_or_has_no_figure_fails() {
-        let figures = counts(&[
+    fn only_regressions_and_unmatched_benchmarks_fail() {
+        let baselines = counts(&[
             ("gone", 1),
             ("less", 1_000),
             ("more", 1_000),
             ("same", 1_000),
         ]);
-        let now = counts(&[("less", 900), ("more", 1_051), ("new", 1), ("same", 1_049)]);
-        let Compared { table, complaints } = compare(&figures, &now, 5.0);
-        let about: Vec<_> = complaints
+        let current = counts(&[("less", 900), ("more", 1_051), ("new", 1), ("same", 1_049)]);
+        let Comparison { table, failures } = compare(&baselines, &current, 5.0);
+        let failed: Vec<_> = failures
             .iter()
             .filter_map(|c| c.split(' ').next())
             .collect();
-        assert_eq!(about, ["gone", "more", "new"]);
-        let asks = table.lines().filter(|line| line.contains("--accept"));
-        assert!(asks.eq(table.lines().filter(|line| line.starts_with("less"))));
-        assert_eq!(compare(&figures, &figures, 5.0).complaints, [""; 0]);
+        assert_eq!(failed, ["gone", "more", "new"]);
+        let suggestions = table.lines().filter(|line| line.contains("--accept"));
+        assert!(suggestions.eq(table.lines().filter(|line| line.starts_with("less"))));
+        assert_eq!(compare(&baselines, &baselines, 5.0).failures, [""; 0]);
     }
 }

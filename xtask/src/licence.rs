@@ -25,43 +25,43 @@ pub(crate) fn is_accepted(expression: &str) -> bool {
         .replace('(', " ( ")
         .replace(')', " ) ")
         .replace('/', " OR ");
-    let mut words: Vec<&str> = spaced.split_whitespace().rev().collect();
-    any(&mut words) == Some(true) && words.is_empty()
+    let mut tokens: Vec<&str> = spaced.split_whitespace().rev().collect();
+    parse_or(&mut tokens) == Some(true) && tokens.is_empty()
 }
 
 /// Parses `all OR all OR ...`. The words are taken from the end of the list.
-fn any(words: &mut Vec<&str>) -> Option<bool> {
-    let mut accepted = all(words)?;
-    while take(words, "OR") {
-        accepted |= all(words)?;
+fn parse_or(tokens: &mut Vec<&str>) -> Option<bool> {
+    let mut accepted = parse_and(tokens)?;
+    while consume(tokens, "OR") {
+        accepted |= parse_and(tokens)?;
     }
     Some(accepted)
 }
 
 /// Parses `one AND one AND ...`.
-fn all(words: &mut Vec<&str>) -> Option<bool> {
-    let mut accepted = one(words)?;
-    while take(words, "AND") {
-        accepted &= one(words)?;
+fn parse_and(tokens: &mut Vec<&str>) -> Option<bool> {
+    let mut accepted = parse_term(tokens)?;
+    while consume(tokens, "AND") {
+        accepted &= parse_term(tokens)?;
     }
     Some(accepted)
 }
 
 /// Parses a licence, perhaps with an exception, or an expression in brackets.
-fn one(words: &mut Vec<&str>) -> Option<bool> {
-    if take(words, "(") {
-        let accepted = any(words)?;
-        return take(words, ")").then_some(accepted);
+fn parse_term(tokens: &mut Vec<&str>) -> Option<bool> {
+    if consume(tokens, "(") {
+        let accepted = parse_or(tokens)?;
+        return consume(tokens, ")").then_some(accepted);
     }
-    let licence = words.pop()?;
-    if take(words, "WITH") {
-        words.pop()?;
+    let license = tokens.pop()?;
+    if consume(tokens, "WITH") {
+        tokens.pop()?;
     }
-    Some(ACCEPTED.contains(&licence))
+    Some(ACCEPTED.contains(&license))
 }
 
-fn take(words: &mut Vec<&str>, word: &str) -> bool {
-    words.pop_if(|next| *next == word).is_some()
+fn consume(tokens: &mut Vec<&str>, token: &str) -> bool {
+    tokens.pop_if(|next| *next == token).is_some()
 }
 
 #[cfg(test)]
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_accepted_side_of_or_is_enough() {
+    fn or_requires_one_accepted_operand() {
         assert!(
             [
                 "MIT",
@@ -84,20 +84,20 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_of_and_are_needed() {
+    fn and_requires_both_operands() {
         assert!(is_accepted("(MIT OR GPL-3.0) AND Unicode-3.0"));
         assert!(!is_accepted("MIT AND GPL-3.0"));
         assert!(is_accepted("GPL-3.0 AND Zlib OR MIT"), "AND binds closer");
     }
 
     #[test]
-    fn an_exception_belongs_to_its_licence() {
+    fn with_exception_binds_to_its_license() {
         assert!(is_accepted("Apache-2.0 WITH LLVM-exception OR GPL-3.0"));
         assert!(!is_accepted("GPL-3.0 WITH Classpath-exception-2.0"));
     }
 
     #[test]
-    fn a_licence_that_cannot_be_parsed_is_rejected() {
+    fn rejects_malformed_expressions() {
         assert!(
             !["", "MIT OR", "(MIT", "MIT)", "MIT MIT", "AND"]
                 .into_iter()

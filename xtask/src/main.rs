@@ -63,10 +63,14 @@ const EXIT_USAGE: u8 = 64;
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let done = match args.as_slice() {
-        [command, options @ ..] if help::is_asked(command, options) => {
+    let result = match args.as_slice() {
+        [command, options @ ..] if help::is_requested(command, options) => {
             // A reader like `head` may leave before the end.
-            let _ = writeln!(std::io::stdout(), "{}", help::of(command).unwrap_or(USAGE));
+            let _ = writeln!(
+                std::io::stdout(),
+                "{}",
+                help::text_for(command).unwrap_or(USAGE)
+            );
             Ok(())
         }
         ["up"] => up(&[]),
@@ -75,28 +79,34 @@ fn main() -> ExitCode {
         ["test"] => test(false),
         ["test", "--full"] => test(true),
         ["chaos", options @ ..] => chaos(options),
-        ["next", options @ ..] => ready().and_then(|workspace| chaos::upgrade(&workspace, options)),
-        ["fuzz", options @ ..] => ready().and_then(|workspace| fuzz::run_with(&workspace, options)),
-        ["bench", options @ ..] => {
-            ready().and_then(|workspace| bench::run_with(&workspace, options))
+        ["next", options @ ..] => {
+            prepare_workspace().and_then(|workspace| chaos::upgrade(&workspace, options))
         }
-        ["counts"] => ready().and_then(|workspace| instruction_counts::check(&workspace)),
+        ["fuzz", options @ ..] => {
+            prepare_workspace().and_then(|workspace| fuzz::run_with(&workspace, options))
+        }
+        ["bench", options @ ..] => {
+            prepare_workspace().and_then(|workspace| bench::run_with(&workspace, options))
+        }
+        ["counts"] => {
+            prepare_workspace().and_then(|workspace| instruction_counts::check(&workspace))
+        }
         ["counts", "--accept"] => {
-            ready().and_then(|workspace| instruction_counts::accept(&workspace))
+            prepare_workspace().and_then(|workspace| instruction_counts::accept(&workspace))
         }
         ["build"] => build(),
         ["web"] => web(),
         ["image", options @ ..] => {
-            Workspace::here().and_then(|workspace| image::build(&workspace, options))
+            Workspace::locate().and_then(|workspace| image::build(&workspace, options))
         }
         ["kubernetes-test", options @ ..] => kubernetes_test(options),
-        ["rocksdb"] => library(),
+        ["rocksdb"] => ensure_rocksdb(),
         _ => {
             eprintln!("{USAGE}");
             return ExitCode::from(EXIT_USAGE);
         }
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xtask: {error:#}");
@@ -106,15 +116,15 @@ fn main() -> ExitCode {
 }
 
 /// This checkout, with everything there that a build needs.
-fn ready() -> Result<Workspace> {
-    let workspace = Workspace::here()?;
+fn prepare_workspace() -> Result<Workspace> {
+    let workspace = Workspace::locate()?;
     packages::ensure()?;
     rocksdb::ensure(&workspace)?;
     Ok(workspace)
 }
 
 fn up(options: &[&str]) -> Result<()> {
-    let workspace = ready()?;
+    let workspace = prepare_workspace()?;
     // First, because it fails at once if npm is missing.
     web::build(&workspace)?;
     demo::demo(&workspace)?;
@@ -122,22 +132,22 @@ fn up(options: &[&str]) -> Result<()> {
 }
 
 fn demo() -> Result<()> {
-    demo::demo(&ready()?)
+    demo::demo(&prepare_workspace()?)
 }
 
 fn test(full: bool) -> Result<()> {
-    if checks::run_all(&ready()?, full)? {
+    if checks::run_all(&prepare_workspace()?, full)? {
         return Ok(());
     }
     bail!("not every check passed")
 }
 
 fn chaos(options: &[&str]) -> Result<()> {
-    chaos::run_with(&ready()?, options)
+    chaos::run_with(&prepare_workspace()?, options)
 }
 
 fn kubernetes_test(options: &[&str]) -> Result<()> {
-    let workspace = ready()?;
+    let workspace = prepare_workspace()?;
     let binaries = demo::build(&workspace, &["kubernetes"], &workspace::FEATURES)?;
     let mut test = Command::new(binaries.join("kubernetes"));
     // The manifests are files of the checkout.
@@ -147,7 +157,7 @@ fn kubernetes_test(options: &[&str]) -> Result<()> {
 fn build() -> Result<()> {
     println!(
         "{}",
-        demo::build(&ready()?, &["roost"], &[])?
+        demo::build(&prepare_workspace()?, &["roost"], &[])?
             .join("roost")
             .display()
     );
@@ -155,12 +165,12 @@ fn build() -> Result<()> {
 }
 
 fn web() -> Result<()> {
-    println!("{}", web::build(&Workspace::here()?)?.display());
+    println!("{}", web::build(&Workspace::locate()?)?.display());
     Ok(())
 }
 
-fn library() -> Result<()> {
-    let workspace = Workspace::here()?;
+fn ensure_rocksdb() -> Result<()> {
+    let workspace = Workspace::locate()?;
     packages::ensure()?;
     println!("{}", rocksdb::ensure(&workspace)?.display());
     Ok(())

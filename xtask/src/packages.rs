@@ -18,12 +18,12 @@ use crate::workspace::{output, run};
 ///
 /// When something is missing and cannot be installed from here. The message contains the command to type.
 pub(crate) fn ensure() -> Result<()> {
-    install(&missing())?;
-    match missing().as_slice() {
+    install(&missing_build_packages())?;
+    match missing_build_packages().as_slice() {
         [] => Ok(()),
-        still => bail!(
+        still_missing => bail!(
             "{} installed, yet not found; if it is elsewhere, set LIBCLANG_PATH or CXX",
-            still.join(" ")
+            still_missing.join(" ")
         ),
     }
 }
@@ -94,11 +94,11 @@ pub(crate) fn path_with_node(target: &Path) -> Result<OsString> {
     Ok(env::join_paths(directories.chain(env::split_paths(&path)))?)
 }
 
-fn has_node(at_least: [u32; 2]) -> bool {
+fn has_node(min_version: [u32; 2]) -> bool {
     let version = output(Command::new("node").args(["--print", "process.versions.node"]));
     let version = version.unwrap_or_default();
     let numbers = version.split('.').map_while(|it| it.parse::<u32>().ok());
-    numbers.ge(at_least)
+    numbers.ge(min_version)
 }
 
 /// Makes sure that Chromium, Firefox and WebKit are installed for the tests of the web app.
@@ -170,8 +170,8 @@ pub(crate) fn ensure_proxies() -> Result<()> {
     install_without_services(&missing.map(|(package, _)| package).collect::<Vec<_>>())
 }
 
-fn ensure_command(command: &str, words: &[&str], package: &str) -> Result<()> {
-    match output(Command::new(command).args(words)) {
+fn ensure_command(command: &str, args: &[&str], package: &str) -> Result<()> {
+    match output(Command::new(command).args(args)) {
         Ok(_) => Ok(()),
         Err(_) => install(&[package]),
     }
@@ -183,7 +183,7 @@ fn ensure_command(command: &str, words: &[&str], package: &str) -> Result<()> {
 ///
 /// When the packages cannot be installed from here. The message contains the command to type.
 pub(crate) fn install(missing: &[&str]) -> Result<()> {
-    install_by(&apt_get(missing), missing)
+    run_installer(&apt_get_command(missing), missing)
 }
 
 /// As [`install`], for packages with services. No service is started, neither now nor when the machine starts.
@@ -203,17 +203,17 @@ pub(crate) fn install_without_services(missing: &[&str]) -> Result<()> {
         "if [ ! -e {POLICY} ]; then trap \"rm {POLICY}\" EXIT; trap exit INT TERM; \
          printf \"#!/bin/sh\\nexit 101\\n\" > {POLICY}; chmod 755 {POLICY}; fi; {} && \
          for unit in {units}; do systemctl disable --quiet $unit 2> /dev/null || true; done",
-        apt_get(missing)
+        apt_get_command(missing)
     );
-    install_by(&command, missing)
+    run_installer(&command, missing)
 }
 
-fn apt_get(packages: &[&str]) -> String {
+fn apt_get_command(packages: &[&str]) -> String {
     let packages = packages.join(" ");
     format!("apt-get update && apt-get install --no-install-recommends --yes {packages}")
 }
 
-fn install_by(command: &str, missing: &[&str]) -> Result<()> {
+fn run_installer(command: &str, missing: &[&str]) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
@@ -232,7 +232,7 @@ fn install_by(command: &str, missing: &[&str]) -> Result<()> {
         .env("DEBIAN_FRONTEND", "noninteractive"))
 }
 
-fn missing() -> Vec<&'static str> {
+fn missing_build_packages() -> Vec<&'static str> {
     let mut packages = Vec::new();
     if !has_libclang() {
         packages.push("libclang-dev");
@@ -254,14 +254,14 @@ fn missing() -> Vec<&'static str> {
 /// When there is no compiler.
 pub(crate) fn compiler() -> Result<String> {
     // The program that RocksDB's build script uses, too.
-    let program = env::var_os("CXX").unwrap_or_else(|| "c++".into());
-    let ask = |question| output(Command::new(&program).arg(question).env("LC_ALL", "C"));
-    let (kind, question) = if ask("--version")?.contains("clang") {
+    let binary = env::var_os("CXX").unwrap_or_else(|| "c++".into());
+    let query = |flag| output(Command::new(&binary).arg(flag).env("LC_ALL", "C"));
+    let (kind, flag) = if query("--version")?.contains("clang") {
         ("clang", "-dumpversion")
     } else {
         ("gcc", "-dumpfullversion")
     };
-    Ok(format!("{kind}-{}", ask(question)?.trim()))
+    Ok(format!("{kind}-{}", query(flag)?.trim()))
 }
 
 /// The bindings generator loads libclang when it runs, and needs the headers that come with it (`stddef.h`).
@@ -269,7 +269,7 @@ fn has_libclang() -> bool {
     let directories = library_directories();
     let library = directories
         .iter()
-        .any(|directory| contains(directory, is_libclang));
+        .any(|directory| has_entry(directory, is_libclang));
     library
         && (env::var_os("BINDGEN_EXTRA_CLANG_ARGS").is_some()
             || directories.iter().any(|dir| has_headers(dir)))
@@ -305,12 +305,12 @@ fn has_headers(library_directory: &Path) -> bool {
         .any(|version| version.join("include/stddef.h").exists())
 }
 
-fn contains(directory: &Path, wanted: fn(&str) -> bool) -> bool {
+fn has_entry(directory: &Path, predicate: fn(&str) -> bool) -> bool {
     entries(directory)
         .iter()
         .filter_map(|path| path.file_name())
         .filter_map(OsStr::to_str)
-        .any(wanted)
+        .any(predicate)
 }
 
 /// The entries of `directory`; none if it cannot be read.
@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libclang_is_told_from_its_neighbours() {
+    fn distinguishes_libclang_from_similar_libraries() {
         assert!(
             [
                 "libclang.so",

@@ -26,10 +26,10 @@ const PACKAGE: &str = "librocksdb-sys";
 const LIBRARY: &str = "librocksdb.a";
 /// The crate's list of source files, which its build script compiles, and the one that the script replaces by its own.
 const SOURCES: &str = "rocksdb_lib_sources.txt";
-const REPLACED: &str = "util/build_version.cc";
+const GENERATED_SOURCE: &str = "util/build_version.cc";
 /// Number of files that include all others: few enough to save time, but enough to occupy all processors with at most
 /// 1 GiB of memory each.
-const GROUPS: usize = 20;
+const UNITY_FILES: usize = 20;
 
 /// Makes sure that the library exists and that every cargo command here finds it. Returns its directory.
 ///
@@ -37,7 +37,7 @@ const GROUPS: usize = 20;
 ///
 /// When the library cannot be compiled or stored.
 pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
-    if let Some(directory) = &workspace.own_rocksdb {
+    if let Some(directory) = &workspace.custom_rocksdb {
         println!("linking RocksDB from {}", directory.display());
         return Ok(directory.clone());
     }
@@ -52,32 +52,38 @@ pub(crate) fn ensure(workspace: &Workspace) -> Result<PathBuf> {
         compiler()?
     );
     let config = workspace.machine_rocksdb_config(&version)?;
-    let machine = config.parent().context("a file is in a directory")?;
-    let may_write = fs::create_dir_all(machine).and_then(|()| File::create(machine.join("lock")));
-    let for_all = may_write.is_ok();
-    let directory = if for_all || machine.join(&key).join(LIBRARY).exists() {
-        machine.join(key)
+    let shared_dir = config.parent().context("a file is in a directory")?;
+    let write_probe =
+        fs::create_dir_all(shared_dir).and_then(|()| File::create(shared_dir.join("lock")));
+    let is_shared = write_probe.is_ok();
+    let directory = if is_shared || shared_dir.join(&key).join(LIBRARY).exists() {
+        shared_dir.join(key)
     } else {
-        cache()?.join("roost/rocksdb").join(key)
+        cache_dir()?.join("roost/rocksdb").join(key)
     };
-    provide(workspace, &version, &flags, &directory)
+    ensure_library(workspace, &version, &flags, &directory)
         .with_context(|| format!("no library of RocksDB in {}", directory.display()))?;
     write_config(&workspace.rocksdb_config(), &directory)?;
-    if for_all {
+    if is_shared {
         write_config(&config, &directory)?;
     }
     Ok(directory)
 }
 
-fn cache() -> Result<PathBuf> {
-    let given = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+fn cache_dir() -> Result<PathBuf> {
+    let xdg_cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
-    let cache = given.filter(|path| path.is_absolute()).or_else(home);
+    let cache = xdg_cache.filter(|path| path.is_absolute()).or_else(home);
     cache.context("neither XDG_CACHE_HOME nor HOME is set")
 }
 
 /// Puts the library into the directory, if it is not there. One build at a time: others wait for it.
-fn provide(workspace: &Workspace, version: &str, flags: &str, directory: &Path) -> Result<()> {
+fn ensure_library(
+    workspace: &Workspace,
+    version: &str,
+    flags: &str,
+    directory: &Path,
+) -> Result<()> {
     let library = directory.join(LIBRARY);
     if library.exists() {
         return Ok(());
@@ -92,8 +98,8 @@ fn provide(workspace: &Workspace, version: &str, flags: &str, directory: &Path) 
         return Ok(());
     }
     let scratch = directory.join("build");
-    let mut builds = compiled(&workspace.target).into_iter();
-    let built = match builds.find(|build| is_of(build, version, flags)) {
+    let mut builds = completed_builds(&workspace.target).into_iter();
+    let built = match builds.find(|build| build_matches(build, version, flags)) {
         Some(built) => built,
         None => compile(workspace, version, &scratch)?,
     };
@@ -109,7 +115,7 @@ fn provide(workspace: &Workspace, version: &str, flags: &str, directory: &Path) 
 }
 
 /// The directories of build scripts in which cargo commands have compiled RocksDB for this target directory.
-pub(crate) fn compiled(target: &Path) -> Vec<PathBuf> {
+pub(crate) fn completed_builds(target: &Path) -> Vec<PathBuf> {
     let profiles = entries(target).into_iter();
     let builds = profiles.flat_map(|profile| entries(&profile.join("build")));
     // Cargo writes `output` when the script has succeeded.
@@ -120,7 +126,7 @@ pub(crate) fn compiled(target: &Path) -> Vec<PathBuf> {
 }
 
 /// Whether this version was compiled there with these flags. The script's output names both.
-fn is_of(build: &Path, version: &str, flags: &str) -> bool {
+fn build_matches(build: &Path, version: &str, flags: &str) -> bool {
     let output = fs::read(build.join("output")).unwrap_or_default();
     let output = String::from_utf8_lossy(&output);
     output.contains(&format!("{PACKAGE}-{version}\n")) && output.contains(flags)
@@ -129,11 +135,11 @@ fn is_of(build: &Path, version: &str, flags: &str) -> bool {
 /// Compiles a copy of the crate, with the features and versions of this workspace. Returns the build script's directory.
 fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathBuf> {
     println!("compiling RocksDB {version} once for this machine: about 5 minutes on two cores");
-    let ask = |words: &str| output(workspace.cargo().arg("--locked").args(words.split(' ')));
-    let features = ask(&format!(
+    let query = |args: &str| output(workspace.cargo().arg("--locked").args(args.split(' ')));
+    let features = query(&format!(
         "tree --package {PACKAGE} --edges normal --depth 0 --format {{f}}"
     ))?;
-    let metadata = ask("metadata --format-version 1")?;
+    let metadata = query("metadata --format-version 1")?;
     // In JSON each path is a string of its own.
     let manifest = format!("{PACKAGE}-{version}/Cargo.toml");
     let manifest = metadata.split('"').find(|word| word.ends_with(&manifest));
@@ -151,7 +157,10 @@ fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathB
     fs::write(scratch.join("Cargo.toml"), manifest + "\n[workspace]\n")?;
     let list = scratch.join(SOURCES);
     let mut names = String::new();
-    for (number, group) in groups(&fs::read_to_string(&list)?).iter().enumerate() {
+    for (number, group) in unity_sources(&fs::read_to_string(&list)?)
+        .iter()
+        .enumerate()
+    {
         names += &format!("group_{number}.cc\n");
         fs::write(scratch.join(format!("rocksdb/group_{number}.cc")), group)?;
     }
@@ -166,19 +175,19 @@ fn compile(workspace: &Workspace, version: &str, scratch: &Path) -> Result<PathB
         // As in RocksDB's makefile. Level 3 takes longer to compile, and no measurement showed a difference.
         .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "2");
     output(&mut cargo)?;
-    compiled(&target)
+    completed_builds(&target)
         .pop()
         .context("cargo succeeded, yet there is no library")
 }
 
 /// The text of each group. Neighbours in the list go to different groups, because they have a similar size and more
 /// often use the same name for different things.
-fn groups(list: &str) -> Vec<String> {
-    let mut groups = vec![String::new(); GROUPS];
+fn unity_sources(list: &str) -> Vec<String> {
+    let mut groups = vec![String::new(); UNITY_FILES];
     let files = list.lines().map(str::trim);
-    let files = files.filter(|file| !file.is_empty() && *file != REPLACED);
+    let files = files.filter(|file| !file.is_empty() && *file != GENERATED_SOURCE);
     for (index, file) in files.enumerate() {
-        groups[index % GROUPS] += &format!("#include \"{file}\"\n");
+        groups[index % UNITY_FILES] += &format!("#include \"{file}\"\n");
     }
     groups
 }
@@ -200,26 +209,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_complete_library_of_the_version_and_flags_is_taken() -> Result<()> {
+    fn reuses_only_complete_build_with_matching_version_and_flags() -> Result<()> {
         let target = env::temp_dir().join(format!("xtask-rocksdb-{}", std::process::id()));
         let build = target.join("fast/build/librocksdb-sys-0123abcd");
         fs::create_dir_all(build.join("out"))?;
         fs::write(build.join("out").join(LIBRARY), "!<arch>\n")?;
-        assert!(compiled(&target).is_empty(), "still compiling");
-        let said = "CXXFLAGS = Some(-mfast)\ncargo_manifest_dir=/src/librocksdb-sys-0.1.0+2\n";
-        fs::write(build.join("output"), said)?;
-        assert_eq!(compiled(&target), [build.as_path()]);
-        assert!(is_of(&build, "0.1.0+2", "-mfast"));
-        assert!(!is_of(&build, "0.1.0+3", "-mfast"), "another version");
-        assert!(!is_of(&build, "0.1.0+2", "-mslow"), "other flags");
+        assert!(completed_builds(&target).is_empty(), "still compiling");
+        let script_output =
+            "CXXFLAGS = Some(-mfast)\ncargo_manifest_dir=/src/librocksdb-sys-0.1.0+2\n";
+        fs::write(build.join("output"), script_output)?;
+        assert_eq!(completed_builds(&target), [build.as_path()]);
+        assert!(build_matches(&build, "0.1.0+2", "-mfast"));
+        assert!(
+            !build_matches(&build, "0.1.0+3", "-mfast"),
+            "another version"
+        );
+        assert!(!build_matches(&build, "0.1.0+2", "-mslow"), "other flags");
         Ok(fs::remove_dir_all(target)?)
     }
 
     #[test]
-    fn every_file_is_in_one_group() {
+    fn each_source_is_in_exactly_one_unity_file() {
         let files = (0..45).map(|number| format!("#include \"db/{number}.cc\""));
         let list = (0..45).map(|number| format!("db/{number}.cc\n"));
-        let groups = groups(&(list.collect::<String>() + REPLACED)).concat();
+        let groups = unity_sources(&(list.collect::<String>() + GENERATED_SOURCE)).concat();
         let mut lines: Vec<&str> = groups.lines().collect();
         let mut files: Vec<String> = files.collect();
         lines.sort_unstable();

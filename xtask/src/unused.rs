@@ -17,37 +17,40 @@ const NOT_IN_SOURCE: [&str; 3] = ["tonic-prost", "getrandom", "regex-syntax"];
 /// # Errors
 ///
 /// When the checkout cannot be read.
-pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
-    let mut taken = Vec::new();
-    let mut complaints = Vec::new();
+pub(crate) fn find_unused(root: &Path) -> Result<Vec<String>> {
+    let mut package_deps = Vec::new();
+    let mut problems = Vec::new();
     for directory in directories(root)? {
         let manifest = directory.join("Cargo.toml");
         if !manifest.exists() {
             continue;
         }
-        let names = named(&read(&manifest)?);
-        let source = source(&directory)?;
+        let names = dependency_names(&read(&manifest)?);
+        let source = read_sources(&directory)?;
         let unused = names.iter().filter(|name| !is_used(name, &source));
-        complaints.extend(
+        problems.extend(
             unused.map(|name| format!("{} names {name}, and does not use it", manifest.display())),
         );
-        taken.extend(names);
+        package_deps.extend(names);
     }
-    let offered = named(&read(&root.join("Cargo.toml"))?);
-    let left = offered.into_iter().filter(|name| !taken.contains(name));
-    complaints
-        .extend(left.map(|name| format!("the workspace names {name}, and no package uses it")));
-    Ok(complaints)
+    let workspace_deps = dependency_names(&read(&root.join("Cargo.toml"))?);
+    let unreferenced = workspace_deps
+        .into_iter()
+        .filter(|name| !package_deps.contains(name));
+    problems.extend(
+        unreferenced.map(|name| format!("the workspace names {name}, and no package uses it")),
+    );
+    Ok(problems)
 }
 
 /// The crates in the dependency sections of a manifest.
-fn named(manifest: &str) -> Vec<String> {
-    let mut inside = false;
+fn dependency_names(manifest: &str) -> Vec<String> {
+    let mut in_dependencies = false;
     let mut names = Vec::new();
     for line in manifest.lines() {
         if line.starts_with('[') {
-            inside = line.trim_end().ends_with("dependencies]");
-        } else if inside && line.starts_with(|first: char| first.is_ascii_alphabetic()) {
+            in_dependencies = line.trim_end().ends_with("dependencies]");
+        } else if in_dependencies && line.starts_with(|first: char| first.is_ascii_alphabetic()) {
             let end = line.find([' ', '.', '=']).unwrap_or(line.len());
             names.push(line[..end].to_owned());
         }
@@ -57,21 +60,21 @@ fn named(manifest: &str) -> Vec<String> {
 
 fn is_used(name: &str, source: &str) -> bool {
     let word = name.replace('-', "_");
-    let part_of_a_word = |c: char| c.is_alphanumeric() || c == '_';
+    let is_ident_char = |c: char| c.is_alphanumeric() || c == '_';
     let mut found = source.match_indices(&word);
     NOT_IN_SOURCE.contains(&name)
         || found.any(|(at, _)| {
-            !source[..at].ends_with(part_of_a_word)
-                && !source[at + word.len()..].starts_with(part_of_a_word)
+            !source[..at].ends_with(is_ident_char)
+                && !source[at + word.len()..].starts_with(is_ident_char)
         })
 }
 
 /// All Rust source below a directory.
-fn source(directory: &Path) -> Result<String> {
+fn read_sources(directory: &Path) -> Result<String> {
     let mut text = String::new();
     for path in entries(directory)? {
         if path.is_dir() && !path.ends_with("target") {
-            text += &source(&path)?;
+            text += &read_sources(&path)?;
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             text += &read(&path)?;
         }
@@ -103,14 +106,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn crates_are_found_in_manifests() {
+    fn parses_dependency_names() {
         let manifest = "[package]\nname = \"x\"\n\n[dependencies]\nanyhow.workspace = true\n# why\ntonic-prost = \"1\"\n\n\
                         [dev-dependencies]\nprost = { version = \"1\" }\n\n[lints]\nworkspace = true\n";
-        assert_eq!(named(manifest), ["anyhow", "tonic-prost", "prost"]);
+        assert_eq!(
+            dependency_names(manifest),
+            ["anyhow", "tonic-prost", "prost"]
+        );
     }
 
     #[test]
-    fn only_whole_words_are_uses() {
+    fn matches_whole_identifiers_only() {
         assert!(is_used("roost-local", "use roost_local::Cluster;"));
         assert!(!is_used("rand", "let operand = strand_of(x);"));
         assert!(!is_used("rand", "rand_core::RngCore"));

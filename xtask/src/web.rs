@@ -9,7 +9,7 @@ use crate::packages::{ensure_javascript, path_with_node};
 use crate::workspace::{Workspace, run};
 
 /// The chat, and the library that it is built on.
-const CHAT: &str = "web";
+const WEB_DIR: &str = "web";
 const LOCKFILE: &str = "package-lock.json";
 
 /// Builds the directory beside the binaries, where nodes find it, and returns it.
@@ -18,22 +18,22 @@ const LOCKFILE: &str = "package-lock.json";
 ///
 /// When npm is missing and cannot be installed from here, or cannot fetch the packages of the lockfiles.
 pub(crate) fn build(workspace: &Workspace) -> Result<PathBuf> {
-    let chat = workspace.root.join(CHAT);
-    let built = workspace.binaries().join("web");
+    let web_dir = workspace.root.join(WEB_DIR);
+    let output_dir = workspace.binaries().join("web");
     ensure_javascript()?;
-    let installed = chat.join("node_modules").join(LOCKFILE);
-    let wanted = chat.join(LOCKFILE);
-    if fs::read(&installed).ok() != fs::read(&wanted).ok() {
+    let installed = web_dir.join("node_modules").join(LOCKFILE);
+    let lockfile = web_dir.join(LOCKFILE);
+    if fs::read(&installed).ok() != fs::read(&lockfile).ok() {
         let mut npm = std::process::Command::new("npm");
-        let words = ["ci", "--ignore-scripts", "--no-audit", "--no-fund"];
-        run(npm.args(words).current_dir(&chat))?;
-        fs::copy(&wanted, &installed)?;
+        let args = ["ci", "--ignore-scripts", "--no-audit", "--no-fund"];
+        run(npm.args(args).current_dir(&web_dir))?;
+        fs::copy(&lockfile, &installed)?;
     }
     run(std::process::Command::new("node")
         .arg("build.mjs")
-        .arg(&built)
-        .current_dir(&chat))?;
-    Ok(built)
+        .arg(&output_dir)
+        .current_dir(&web_dir))?;
+    Ok(output_dir)
 }
 
 /// Runs the tests of the client library for browsers.
@@ -45,5 +45,7 @@ pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     build(workspace)?;
     let mut tests = std::process::Command::new("node");
     tests.env("PATH", path_with_node(&workspace.target)?);
-    run(tests.arg("test.mjs").current_dir(workspace.root.join(CHAT)))
+    run(tests
+        .arg("test.mjs")
+        .current_dir(workspace.root.join(WEB_DIR)))
 }

@@ -26,28 +26,28 @@ pub(crate) struct Workspace {
     pub(crate) root: PathBuf,
     pub(crate) target: PathBuf,
     /// A RocksDB library that the user has named in the environment. The user must keep it up to date.
-    pub(crate) own_rocksdb: Option<PathBuf>,
+    pub(crate) custom_rocksdb: Option<PathBuf>,
 }
 
 impl Workspace {
     /// # Errors
     ///
     /// When the program was not started by `cargo xtask`, or the checkout no longer exists.
-    pub(crate) fn here() -> Result<Self> {
+    pub(crate) fn locate() -> Result<Self> {
         let manifest = env::var_os("CARGO_MANIFEST_DIR").context("start this as `cargo xtask`")?;
         let root = Path::new(&manifest)
             .parent()
             .context("xtask lies at the root")?
             .to_path_buf();
         // Cargo has just put this program into the target directory, whatever its configuration says.
-        let program = env::current_exe().context("cannot find this program's own file")?;
-        let target = program
+        let binary = env::current_exe().context("cannot find this program's own file")?;
+        let target = binary
             .ancestors()
             .nth(2)
             .context("xtask runs from a target directory")?
             .to_path_buf();
         // The libraries that xtask compiles are all in such a directory.
-        let is_ours = |library: &PathBuf| {
+        let is_managed = |library: &PathBuf| {
             let directory = library.parent();
             directory.is_some_and(|directory| directory.ends_with("roost/rocksdb"))
         };
@@ -55,7 +55,7 @@ impl Workspace {
         Ok(Self {
             root,
             target,
-            own_rocksdb: library.filter(|library| !is_ours(library)),
+            custom_rocksdb: library.filter(|library| !is_managed(library)),
         })
     }
 
@@ -71,10 +71,10 @@ impl Workspace {
             let text = name.to_string_lossy();
             // What `cargo run` says about this package. `ring`'s build script asks for these variables, and would run again, with
             // all that depends on it, after each change between `cargo xtask` and plain cargo.
-            let is_about_xtask =
+            let is_package_var =
                 text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_");
-            let is_ours = ROCKSDB_VARIABLES.contains(&&*text) && self.own_rocksdb.is_none();
-            if is_about_xtask || is_ours {
+            let is_managed = ROCKSDB_VARIABLES.contains(&&*text) && self.custom_rocksdb.is_none();
+            if is_package_var || is_managed {
                 cargo.env_remove(&name);
             }
         }
@@ -97,7 +97,7 @@ impl Workspace {
     pub(crate) fn machine_rocksdb_config(&self, version: &str) -> Result<PathBuf> {
         let config = fs::read_to_string(self.root.join(".cargo/config.toml"))
             .context("cannot read .cargo/config.toml")?;
-        let path = config.split('"').find(|word| word.starts_with('/'));
+        let path = config.split('"').find(|part| part.starts_with('/'));
         let path = path.context(".cargo/config.toml includes no file of the whole machine")?;
         if Path::new(path)
             .file_stem()
@@ -142,9 +142,9 @@ fn locked_version(lock: &str, package: &str) -> Result<String> {
 pub(crate) fn run(command: &mut Command) -> Result<()> {
     let status = command
         .status()
-        .with_context(|| format!("cannot start {}", shown(command)))?;
+        .with_context(|| format!("cannot start {}", format_command(command)))?;
     if !status.success() {
-        bail!("{} ended with {status}", shown(command));
+        bail!("{} ended with {status}", format_command(command));
     }
     Ok(())
 }
@@ -153,11 +153,11 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .output()
-        .with_context(|| format!("cannot start {}", shown(command)))?;
+        .with_context(|| format!("cannot start {}", format_command(command)))?;
     if !output.status.success() {
         bail!(
             "{} ended with {}: {}",
-            shown(command),
+            format_command(command),
             output.status,
             String::from_utf8_lossy(&output.stderr)
         );
@@ -166,13 +166,13 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 }
 
 /// `command` as it is typed in a shell.
-pub(crate) fn shown(command: &Command) -> String {
-    let program = Path::new(command.get_program())
+pub(crate) fn format_command(command: &Command) -> String {
+    let binary = Path::new(command.get_program())
         .file_name()
         .unwrap_or(command.get_program());
-    let words = [program].into_iter().chain(command.get_args());
-    words
-        .map(|word| word.to_string_lossy())
+    let parts = [binary].into_iter().chain(command.get_args());
+    parts
+        .map(|part| part.to_string_lossy())
         .collect::<Vec<_>>()
         .join(" ")
 }
@@ -186,20 +186,20 @@ mod tests {
                         [[package]]\nname = \"a\"\nversion = \"2.0.0\"\n";
 
     #[test]
-    fn the_lockfile_says_the_version() {
+    fn reads_version_from_lockfile() {
         assert_eq!(locked_version(LOCK, "b").ok().as_deref(), Some("0.1.0+2"));
     }
 
     #[test]
-    fn a_missing_or_doubled_package_is_an_error() {
+    fn missing_or_duplicate_package_is_an_error() {
         assert!(locked_version(LOCK, "c").is_err());
         assert!(locked_version(LOCK, "a").is_err());
     }
 
     #[test]
-    fn a_command_is_shown_as_typed() {
+    fn formats_command_as_typed() {
         assert_eq!(
-            shown(Command::new("/usr/bin/cargo").args(["fmt", "--check"])),
+            format_command(Command::new("/usr/bin/cargo").args(["fmt", "--check"])),
             "cargo fmt --check"
         );
     }

@@ -7,13 +7,13 @@ use std::path::Path;
 use anyhow::Result;
 use roost_local::free_base_port;
 
-use super::erlang::{Erlang, node};
+use super::erlang::{Erlang, node_name};
 use super::system::System;
 use crate::users::Users;
 use crate::wire::xmpp;
 
 const NODES: u16 = 3;
-const ACCOUNTS: &str = "accounts";
+const ACCOUNTS_FILE: &str = "accounts";
 
 pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System> {
     let mut system = System::new(directory)?;
@@ -21,37 +21,40 @@ pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System
     let erlang = Erlang::start(&mut system, base + 100 + 1)?;
     for k in 1..=NODES {
         let name = format!("node-{k}");
-        let files = system.directory.join(&name);
-        fs::create_dir_all(&files)?;
-        let config = files.join("ejabberd.yml");
-        fs::write(&config, text(base + k))?;
+        let node_dir = system.directory.join(&name);
+        fs::create_dir_all(&node_dir)?;
+        let config = node_dir.join("ejabberd.yml");
+        fs::write(&config, config_text(base + k))?;
         let mut command = erlang.command("erl");
         command
-            .env("ERL_LIBS", libraries())
+            .env("ERL_LIBS", library_dir())
             .env("EJABBERD_CONFIG_PATH", &config)
-            .env("EJABBERD_LOG_PATH", files.join("ejabberd.log"))
-            .args(["-sname", &node(k), "-s", "ejabberd"])
-            .args(["-mnesia", "dir", &format!("{files:?}")])
+            .env("EJABBERD_LOG_PATH", node_dir.join("ejabberd.log"))
+            .args(["-sname", &node_name(k), "-s", "ejabberd"])
+            .args(["-mnesia", "dir", &format!("{node_dir:?}")])
             .args(Erlang::flags())
             // Three nodes share the processors, so they must not spin while they wait for work.
             .args(["+sbwt", "none", "+sbwtdcpu", "none", "+sbwtdio", "none"]);
         system.spawn(&name, &mut command)?;
         system.servers.push(format!("127.0.0.1:{}", base + k));
     }
-    system.wait_open().await?;
-    fs::write(system.directory.join(ACCOUNTS), terms(accounts))?;
-    erlang.evaluate(&join()).await?;
-    system.wait_open().await?;
+    system.wait_listening().await?;
+    fs::write(
+        system.directory.join(ACCOUNTS_FILE),
+        account_terms(accounts),
+    )?;
+    erlang.evaluate(&join_script()).await?;
+    system.wait_listening().await?;
     Ok(system)
 }
 
 /// The directory in which Debian installs the libraries of ejabberd.
-fn libraries() -> String {
+fn library_dir() -> String {
     format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH)
 }
 
 /// The configuration, without encryption and limits, and with only the modules that the loads use.
-fn text(port: u16) -> String {
+fn config_text(port: u16) -> String {
     format!(
         "loglevel: warning\nhosts: [{}]\nauth_password_format: plain\n\
          listen:\n  - {{port: {port}, ip: 127.0.0.1, module: ejabberd_c2s, shaper: none, backlog: 4096}}\n\
@@ -64,7 +67,7 @@ fn text(port: u16) -> String {
 }
 
 /// Names and passwords in the format that Erlang reads from a file.
-fn terms(accounts: &[Users]) -> String {
+fn account_terms(accounts: &[Users]) -> String {
     let mut terms = String::new();
     for user in accounts.iter().flat_map(|users| users.iter()) {
         let (name, password) = (xmpp::name(user), xmpp::password(user));
@@ -74,14 +77,14 @@ fn terms(accounts: &[Users]) -> String {
 }
 
 /// Creates the accounts at the first node while it is alone, which is faster. Then the other nodes join it and copy them.
-fn join() -> String {
-    let others: Vec<String> = (2..=NODES).map(|k| format!("'{}'", node(k))).collect();
+fn join_script() -> String {
+    let others: Vec<String> = (2..=NODES).map(|k| format!("'{}'", node_name(k))).collect();
     format!(
-        "First = '{}', {{ok, Accounts}} = file:consult({ACCOUNTS:?}), \
+        "First = '{}', {{ok, Accounts}} = file:consult({ACCOUNTS_FILE:?}), \
          Add = fun({{Name, Password}}) -> ok = ejabberd_auth:try_register(Name, <<{:?}>>, Password) end, \
          ok = rpc:call(First, lists, foreach, [Add, Accounts]), \
          [ok = rpc:call(Node, ejabberd_cluster, join, [First]) || Node <- [{}]]",
-        node(1),
+        node_name(1),
         xmpp::DOMAIN,
         others.join(", ")
     )
@@ -92,8 +95,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accounts_are_erlang_terms() {
-        let terms = terms(&[Users::new(7, 1), Users::new(9, 1)]);
+    fn formats_accounts_as_erlang_terms() {
+        let terms = account_terms(&[Users::new(7, 1), Users::new(9, 1)]);
         assert_eq!(
             terms,
             "{<<\"u7\">>, <<\"p7\">>}.\n{<<\"u9\">>, <<\"p9\">>}.\n"

@@ -67,13 +67,13 @@ impl Erlang {
             .kill_on_drop(true)
             .output()
             .await?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "Erlang says: {said}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "Erlang says: {stdout}");
         Ok(())
     }
 }
 
 /// The name of the `k`th node.
-pub(super) fn node(k: u16) -> String {
+pub(super) fn node_name(k: u16) -> String {
     format!("node{k}@localhost")
 }

@@ -10,29 +10,33 @@ use roost_local::free_base_port;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use super::system::{POLL, READY_WITHIN, System};
+use super::system::{POLL_INTERVAL, READY_TIMEOUT, System};
 use crate::progress;
 use crate::wire::Nats;
 
 const NODES: u16 = 3;
 /// The first version 2 that can sync before it answers.
-const MINOR_MIN: u32 = 10;
+const MINOR_VERSION_MIN: u32 = 10;
 
 /// Whether the installed version cannot sync before it answers. Then it is left out, because it promises less than Roost.
 pub(super) fn is_too_old() -> bool {
-    let asked = std::process::Command::new("nats-server")
+    let output = std::process::Command::new("nats-server")
         .arg("--version")
         .output();
     // Without an answer, the start tells what is wrong.
-    let is_old = asked.is_ok_and(|response| {
+    let is_old = output.is_ok_and(|response| {
         let version = String::from_utf8_lossy(&response.stdout).into_owned();
         let minor = version
             .split_once("v2.")
             .and_then(|(_, rest)| rest.split('.').next());
-        minor.is_some_and(|minor| minor.parse().is_ok_and(|minor: u32| minor < MINOR_MIN))
+        minor.is_some_and(|minor| {
+            minor
+                .parse()
+                .is_ok_and(|minor: u32| minor < MINOR_VERSION_MIN)
+        })
     });
     if is_old {
-        progress::show(
+        progress::log(
             "A",
             "JetStream is left out: it needs nats-server 2.10 or later",
         );
@@ -62,28 +66,28 @@ pub(super) async fn start(directory: &Path) -> Result<System> {
         system.spawn(&format!("node-{k}"), command.arg("-c").arg(&config))?;
         system.servers.push(format!("127.0.0.1:{}", base + k));
     }
-    system.wait_open().await?;
-    make_stream(&system.servers[0]).await?;
+    system.wait_listening().await?;
+    create_stream(&system.servers[0]).await?;
     Ok(system)
 }
 
 /// Creates the stream. JetStream rejects this until its nodes have found each other.
-async fn make_stream(server: &str) -> Result<()> {
+async fn create_stream(server: &str) -> Result<()> {
     const STREAM: &[u8] =
         br#"{"name":"queues","subjects":["q.*"],"retention":"limits","storage":"file","num_replicas":3}"#;
-    let deadline = Instant::now() + READY_WITHIN;
-    let mut last = Bytes::new();
+    let deadline = Instant::now() + READY_TIMEOUT;
+    let mut last_response = Bytes::new();
     while Instant::now() < deadline {
         let mut nats = Nats::open(server, 0).await?;
-        let asked = nats.ask("$JS.API.STREAM.CREATE.queues", STREAM);
-        if let Ok(response) = tokio::time::timeout(Duration::from_secs(2), asked).await {
-            last = response?;
-            let text = String::from_utf8_lossy(&last);
+        let request = nats.request("$JS.API.STREAM.CREATE.queues", STREAM);
+        if let Ok(response) = tokio::time::timeout(Duration::from_secs(2), request).await {
+            last_response = response?;
+            let text = String::from_utf8_lossy(&last_response);
             if !text.contains("\"error\"") {
                 return Ok(());
             }
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    bail!("no stream: {}", String::from_utf8_lossy(&last))
+    bail!("no stream: {}", String::from_utf8_lossy(&last_response))
 }

@@ -18,11 +18,11 @@ use anyhow::Result;
 use system::System;
 
 use crate::generators::Fleet;
-use crate::load::{Choice, Load, Order, Pace, Sends};
+use crate::load::{Load, Order, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
-use crate::plan::{Plan, Row};
+use crate::plan::{Plan, Scenario};
 use crate::progress;
-use crate::scenarios::files::Web;
+use crate::scenarios::files::FileServers;
 use crate::scenarios::{files, idle_sessions, offline_accept, online_delivery, reconnect_storm};
 use crate::target::Target;
 use crate::users::Users;
@@ -30,8 +30,8 @@ use crate::window::Window;
 use crate::wire::Protocol;
 
 /// The time before sync calls are counted, and how long they are counted.
-const BEFORE_TRACE: Duration = Duration::from_millis(100);
-const TRACED: Duration = Duration::from_secs(3);
+const TRACE_WARM_UP: Duration = Duration::from_millis(100);
+const TRACE_DURATION: Duration = Duration::from_secs(3);
 /// The users that send and receive while sync calls are counted.
 const TRACED_SENDER: Users = Users::new(
     online_delivery::SENDERS.first + online_delivery::SENDERS.count,
@@ -42,7 +42,7 @@ const TRACED_BODY_BYTES: usize = 256;
 
 /// A system to compare with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rival {
+pub(crate) enum Baseline {
     JetStream,
     Nginx,
     Ejabberd,
@@ -55,7 +55,7 @@ pub(crate) enum Rival {
     RoostXmppTls,
 }
 
-impl Rival {
+impl Baseline {
     pub(crate) const ALL: [Self; 8] = [
         Self::RoostXmpp,
         Self::RoostXmppTls,
@@ -81,20 +81,23 @@ impl Rival {
     }
 
     /// Whether this row is measured for this system.
-    pub(crate) fn has(self, row: Row) -> bool {
+    pub(crate) fn supports(self, scenario: Scenario) -> bool {
         match self {
-            Self::JetStream => row == Row::A && !jetstream::is_too_old(),
-            Self::RabbitMq(_) => row == Row::A,
-            Self::RoostXmppTls => row == Row::C,
-            Self::Nginx => row == Row::L,
+            Self::JetStream => scenario == Scenario::A && !jetstream::is_too_old(),
+            Self::RabbitMq(_) => scenario == Scenario::A,
+            Self::RoostXmppTls => scenario == Scenario::C,
+            Self::Nginx => scenario == Scenario::L,
             Self::Ejabberd | Self::Prosody | Self::RoostXmpp => {
-                matches!(row, Row::A | Row::B | Row::C | Row::D)
+                matches!(
+                    scenario,
+                    Scenario::A | Scenario::B | Scenario::C | Scenario::D
+                )
             }
         }
     }
 
     /// What the system promises when it reports a message as accepted.
-    fn accepted(self) -> &'static str {
+    fn accept_guarantee(self) -> &'static str {
         match self {
             Self::JetStream => "PubAck: synced on a majority",
             Self::Nginx => "201: in a file, not synced",
@@ -109,35 +112,41 @@ impl Rival {
     ///
     /// # Errors
     /// When the system does not start, or a generator fails.
-    pub(crate) async fn run(self, row: Row, plan: &Plan) -> Result<Run> {
-        let system = self.start(row, plan).await?;
+    pub(crate) async fn run(self, scenario: Scenario, plan: &Plan) -> Result<Run> {
+        let system = self.start(scenario, plan).await?;
         let target = Target {
             name: self.name(),
-            rival: self.protocol(),
+            baseline_protocol: self.protocol(),
             servers: system.servers.clone(),
             certificate: None,
             pids: system.pids(),
         };
-        match row {
-            Row::C => idle_sessions::measure(&target, plan).await,
-            Row::D => reconnect_storm::measure(&target, plan).await,
-            Row::L => {
-                let web = Web {
+        match scenario {
+            Scenario::C => idle_sessions::measure(&target, plan).await,
+            Scenario::D => reconnect_storm::measure(&target, plan).await,
+            Scenario::L => {
+                let web = FileServers {
                     servers: target.servers,
                     pids: target.pids,
-                    has_users: false,
+                    requires_login: false,
                 };
                 files::measure(&Arc::new(web), plan).await
             }
-            _ => self.messages(row, &target, plan).await,
+            _ => self.measure_messages(scenario, &target, plan).await,
         }
     }
 
-    async fn messages(self, row: Row, target: &Target, plan: &Plan) -> Result<Run> {
-        let say = |what: &str| progress::show(row.name(), &format!("{}: {what}", self.name()));
-        say(match row {
-            Row::B => "a message counts when its receiver has it",
-            _ => self.accepted(),
+    async fn measure_messages(
+        self,
+        scenario: Scenario,
+        target: &Target,
+        plan: &Plan,
+    ) -> Result<Run> {
+        let log =
+            |message: &str| progress::log(scenario.name(), &format!("{}: {message}", self.name()));
+        log(match scenario {
+            Scenario::B => "a message counts when its receiver has it",
+            _ => self.accept_guarantee(),
         });
         let syncs = self.count_syncs(target).await?;
         let verdict = if syncs < 1.0 {
@@ -145,9 +154,9 @@ impl Rival {
         } else {
             "syncs before it answers"
         };
-        say(&format!("{verdict} ({syncs:.1} calls a message)"));
-        let loads = match row {
-            Row::B => online_delivery::loads(plan).to_vec(),
+        log(&format!("{verdict} ({syncs:.1} calls a message)"));
+        let loads = match scenario {
+            Scenario::B => online_delivery::loads(plan).to_vec(),
             _ => vec![(
                 "",
                 offline_accept::load(self.recipients(offline_accept::RECIPIENTS), plan),
@@ -155,24 +164,24 @@ impl Rival {
         };
         let mut run = Run::default();
         for (prefix, load) in loads {
-            let window = Window::open(row.name(), target, load, plan).await?;
-            let mut counted = window.measure().await?;
-            counted.run.add(
+            let window = Window::open(scenario.name(), target, load, plan).await?;
+            let mut result = window.measure().await?;
+            result.run.add(
                 "written to disk, all nodes",
                 "bytes per message",
-                counted.written_bytes as f64 / counted.outcome.done as f64,
+                result.written_bytes as f64 / result.outcome.done as f64,
             );
-            run.extend(prefix, counted.run);
+            run.extend(prefix, result.run);
         }
         run.add("sync calls, one message at a time", "per message", syncs);
         run.add("under way, a sender", "messages", plan.window as f64);
         Ok(run)
     }
 
-    async fn start(self, row: Row, plan: &Plan) -> Result<System> {
+    async fn start(self, scenario: Scenario, plan: &Plan) -> Result<System> {
         let directory: &Path = &plan.data.join(self.name());
-        let receivers = match row {
-            Row::B => online_delivery::RECEIVERS,
+        let receivers = match scenario {
+            Scenario::B => online_delivery::RECEIVERS,
             _ => offline_accept::RECIPIENTS,
         };
         let accounts = [
@@ -220,18 +229,18 @@ impl Rival {
         let load = Load::Sends(Sends {
             senders: TRACED_SENDER,
             recipients: self.recipients(TRACED_RECIPIENT),
-            choice: Choice::Any,
+            choice: RecipientChoice::Any,
             body_bytes: TRACED_BODY_BYTES,
             pace: Pace::Window(1),
             messages: None,
         });
         let mut fleet = Fleet::start(target, load, 1).await?;
-        fleet.order(Order::Go).await?;
-        fleet.run_for(BEFORE_TRACE, |_, _| ()).await?;
-        let trace = strace::Trace::of(&target.pids).await?;
-        fleet.order(Order::Measure).await?;
-        fleet.run_for(TRACED, |_, _| ()).await?;
+        fleet.broadcast(Order::Go).await?;
+        fleet.run_for(TRACE_WARM_UP, |_, _| ()).await?;
+        let trace = strace::Trace::attach(&target.pids).await?;
+        fleet.broadcast(Order::Measure).await?;
+        fleet.run_for(TRACE_DURATION, |_, _| ()).await?;
         let messages = fleet.stop().await?.done;
-        Ok(trace.end().await? as f64 / messages.max(1) as f64)
+        Ok(trace.stop().await? as f64 / messages.max(1) as f64)
     }
 }

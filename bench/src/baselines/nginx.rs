@@ -14,16 +14,16 @@ pub(super) async fn start(directory: &Path) -> Result<System> {
     let address = format!("127.0.0.1:{}", free_base_port(1)? + 1);
     let config = system.directory.join("nginx.conf");
     fs::create_dir(system.directory.join("files"))?;
-    fs::write(&config, text(&address, &system.directory))?;
+    fs::write(&config, config_text(&address, &system.directory))?;
     let mut command = Command::new("nginx");
     system.spawn("nginx", command.arg("-c").arg(&config))?;
     system.servers.push(address);
-    system.wait_open().await?;
+    system.wait_listening().await?;
     Ok(system)
 }
 
 /// The configuration: one process, so that its processor time is easy to count. It serves files without copying them.
-fn text(address: &str, directory: &Path) -> String {
+fn config_text(address: &str, directory: &Path) -> String {
     format!(
         "daemon off;\nmaster_process off;\nuser root;\npid {directory}/nginx.pid;\nerror_log {directory}/errors.log;\n\
          events {{ }}\nhttp {{\n access_log off;\n sendfile on;\n keepalive_requests 1000000;\n\

@@ -16,22 +16,22 @@ pub(super) async fn start(directory: &Path, accounts: &[Users]) -> Result<System
     let port = free_base_port(1)? + 1;
     let data = system.directory.join("data");
     let config = system.directory.join("prosody.cfg.lua");
-    fs::write(&config, text(port, &data))?;
-    let files = data.join(xmpp::DOMAIN).join("accounts");
-    fs::create_dir_all(&files)?;
+    fs::write(&config, config_text(port, &data))?;
+    let accounts_dir = data.join(xmpp::DOMAIN).join("accounts");
+    fs::create_dir_all(&accounts_dir)?;
     for user in accounts.iter().flat_map(|users| users.iter()) {
         let account = format!("return {{ password = \"{}\" }};\n", xmpp::password(user));
-        fs::write(files.join(xmpp::name(user) + ".dat"), account)?;
+        fs::write(accounts_dir.join(xmpp::name(user) + ".dat"), account)?;
     }
     let mut command = Command::new("prosody");
     system.spawn("prosody", command.arg("-F").arg("--config").arg(&config))?;
     system.servers.push(format!("127.0.0.1:{port}"));
-    system.wait_open().await?;
+    system.wait_listening().await?;
     Ok(system)
 }
 
 /// The configuration, without encryption and limits, and with only the modules that the loads use.
-fn text(port: u16, data: &Path) -> String {
+fn config_text(port: u16, data: &Path) -> String {
     format!(
         "run_as_root = true\npidfile = \"{data}.pid\"\ndata_path = \"{data}\"\nlog = {{ warn = \"*console\" }}\n\
          interfaces = {{ \"127.0.0.1\" }}\nc2s_ports = {{ {port} }}\nmodules_disabled = {{ \"s2s\" }}\n\

@@ -6,13 +6,13 @@ use std::path::Path;
 use anyhow::Result;
 use roost_local::free_base_port;
 
-use super::erlang::{Erlang, node};
+use super::erlang::{Erlang, node_name};
 use super::system::System;
 use crate::wire::Amqp;
 
 const NODES: u16 = 3;
 /// From Debian's package. The script in `PATH` changes the user.
-const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
+const SERVER_SCRIPT: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
 pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
     let mut system = System::new(directory)?;
@@ -22,11 +22,11 @@ pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
         spawn(&mut system, &erlang, base, k)?;
         system.servers.push(format!("127.0.0.1:{}", base + k));
         // The other nodes join the first, so it must be running. The second and third could start together.
-        system.wait_open().await?;
+        system.wait_listening().await?;
     }
     let nodes = format!(
         "rpc:call('{}', mnesia, system_info, [running_db_nodes])",
-        node(1)
+        node_name(1)
     );
     erlang
         .evaluate(&format!("{NODES} = length({nodes})"))
@@ -41,25 +41,25 @@ pub(super) async fn start(directory: &Path, queues: u32) -> Result<System> {
 
 fn spawn(system: &mut System, erlang: &Erlang, base: u16, k: u16) -> Result<()> {
     let name = format!("node-{k}");
-    let files = system.directory.join(&name);
-    fs::create_dir_all(&files)?;
-    let config = files.join("rabbitmq.conf");
+    let node_dir = system.directory.join(&name);
+    fs::create_dir_all(&node_dir)?;
+    let config = node_dir.join("rabbitmq.conf");
     let text = format!(
         "listeners.tcp.1 = 127.0.0.1:{}\nlog.file = false\nlog.console = true\nlog.console.level = warning\n\
          cluster_formation.peer_discovery_backend = classic_config\n\
          cluster_formation.classic_config.nodes.1 = {}\n",
         base + k,
-        node(1)
+        node_name(1)
     );
     fs::write(&config, text)?;
-    let mut command = erlang.command(SERVER);
+    let mut command = erlang.command(SERVER_SCRIPT);
     command
-        .env("RABBITMQ_NODENAME", node(k))
+        .env("RABBITMQ_NODENAME", node_name(k))
         .env("RABBITMQ_CONFIG_FILE", &config)
         .env("RABBITMQ_CONF_ENV_FILE", "/dev/null")
-        .env("RABBITMQ_ENABLED_PLUGINS_FILE", files.join("plugins"))
-        .env("RABBITMQ_MNESIA_BASE", &files)
-        .env("RABBITMQ_LOG_BASE", &files)
+        .env("RABBITMQ_ENABLED_PLUGINS_FILE", node_dir.join("plugins"))
+        .env("RABBITMQ_MNESIA_BASE", &node_dir)
+        .env("RABBITMQ_LOG_BASE", &node_dir)
         .env("RABBITMQ_DIST_PORT", (base + 100 + k).to_string())
         // Three nodes share the processors, so no node may bind threads to one.
         .env("RABBITMQ_SCHEDULER_BIND_TYPE", "u")

@@ -20,7 +20,7 @@ pub(super) async fn start(directory: &Path, plan: &Plan, accounts: &[Users]) -> 
     let roost = Roost::start(plan, plan.shards).await?;
     let (servers, token) = (roost.admin_urls(), roost.cluster.admin_token()?);
     for users in accounts {
-        users::add_as(&servers, &token, *users, account).await?;
+        users::add_with(&servers, &token, *users, account).await?;
     }
     let nodes = roost.cluster.nodes().iter();
     system.servers = match &roost.certificate {

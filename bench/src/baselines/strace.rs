@@ -9,9 +9,9 @@ use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 
 /// The system calls that make data durable.
-const SYNCS: &str = "fsync,fdatasync,sync_file_range,msync,sync,syncfs";
+const SYNC_CALLS: &str = "fsync,fdatasync,sync_file_range,msync,sync,syncfs";
 /// Time-out until strace is attached.
-const ATTACH_WITHIN: Duration = Duration::from_secs(10);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running strace that counts.
 pub(super) struct Trace {
@@ -25,9 +25,9 @@ impl Trace {
     ///
     /// # Errors
     /// When strace is not installed or not permitted.
-    pub(super) async fn of(pids: &[u32]) -> Result<Self> {
+    pub(super) async fn attach(pids: &[u32]) -> Result<Self> {
         let mut strace = Command::new("strace");
-        strace.args(["-f", "-e", SYNCS]);
+        strace.args(["-f", "-e", SYNC_CALLS]);
         for pid in pids {
             strace.args(["-p", &pid.to_string()]);
         }
@@ -38,16 +38,16 @@ impl Trace {
             .kill_on_drop(true)
             .spawn()
             .context("cannot start strace")?;
-        let mut errors = BufReader::new(child.stderr.take().context("its errors are piped")?);
+        let mut stderr = BufReader::new(child.stderr.take().context("its errors are piped")?);
         let mut line = String::new();
-        let attached = errors.read_line(&mut line);
-        let bytes = tokio::time::timeout(ATTACH_WITHIN, attached)
+        let attached = stderr.read_line(&mut line);
+        let bytes = tokio::time::timeout(ATTACH_TIMEOUT, attached)
             .await
             .context("strace does not attach")??;
         anyhow::ensure!(bytes > 0 && line.contains("attached"), "strace: {line}");
         let lines = tokio::spawn(async move {
             let mut text = String::new();
-            errors.read_to_string(&mut text).await.map(|_| text)
+            stderr.read_to_string(&mut text).await.map(|_| text)
         });
         Ok(Self { child, lines })
     }
@@ -56,7 +56,7 @@ impl Trace {
     ///
     /// # Errors
     /// When strace has failed before.
-    pub(super) async fn end(mut self) -> Result<usize> {
+    pub(super) async fn stop(mut self) -> Result<usize> {
         let pid = self.child.id().context("strace ended early")?;
         Command::new("kill")
             .args(["-INT", &pid.to_string()])
@@ -64,13 +64,13 @@ impl Trace {
             .await?;
         let text = self.lines.await??;
         self.child.wait().await?;
-        Ok(calls(&text))
+        Ok(count_calls(&text))
     }
 }
 
 /// One line per call. An interrupted call has a second line with "resumed", which does not count.
-fn calls(text: &str) -> usize {
-    let names: Vec<&str> = SYNCS.split(',').collect();
+fn count_calls(text: &str) -> usize {
+    let names: Vec<&str> = SYNC_CALLS.split(',').collect();
     let is_call = |line: &&str| {
         let call = line.rsplit("] ").next().unwrap_or(line);
         names.iter().any(|name| {
@@ -86,10 +86,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_counts_once() {
+    fn counts_each_call_once() {
         let text = "strace: Process 7 attached with 3 threads\n\
                     [pid 7] fdatasync(3 <unfinished ...>\n[pid 8] fsync(4) = 0\n\
                     [pid 7] <... fdatasync resumed>) = 0\nfsync(5) = 0\n[pid 9] fsyncing\n";
-        assert_eq!(calls(text), 3);
+        assert_eq!(count_calls(text), 3);
     }
 }

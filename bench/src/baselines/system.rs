@@ -12,10 +12,10 @@ use tokio::process::{Child, Command};
 use crate::roost::Roost;
 
 /// Between two attempts to connect while a rival starts.
-pub(super) const POLL: Duration = Duration::from_millis(100);
-pub(super) const READY_WITHIN: Duration = Duration::from_secs(60);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time-out until killed processes have ended.
-const GONE_WITHIN: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The processes and data of a rival. Dropping it kills the processes and removes the data.
 pub(super) struct System {
@@ -67,8 +67,8 @@ impl System {
     }
 
     /// Returns when all servers listen.
-    pub(super) async fn wait_open(&mut self) -> Result<()> {
-        let deadline = Instant::now() + READY_WITHIN;
+    pub(super) async fn wait_listening(&mut self) -> Result<()> {
+        let deadline = Instant::now() + READY_TIMEOUT;
         for server in &self.servers {
             while let Err(error) = TcpStream::connect(server).await {
                 for child in &mut self.children {
@@ -78,7 +78,7 @@ impl System {
                 if Instant::now() > deadline {
                     bail!("no process listens on {server}: {error}");
                 }
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -91,10 +91,10 @@ impl Drop for System {
         self.children
             .iter_mut()
             .for_each(|child| drop(child.start_kill()));
-        let deadline = Instant::now() + GONE_WITHIN;
-        let lives = |child: &mut Child| matches!(child.try_wait(), Ok(None));
-        while self.children.iter_mut().any(lives) && Instant::now() < deadline {
-            thread::sleep(POLL);
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        let is_running = |child: &mut Child| matches!(child.try_wait(), Ok(None));
+        while self.children.iter_mut().any(is_running) && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
         }
         // Files that are left only use disk space, and the next run in this directory removes them.
         drop(fs::remove_dir_all(&self.directory));

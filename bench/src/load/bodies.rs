@@ -31,7 +31,7 @@ impl Bodies {
     }
 
     /// A body of `bytes` bytes, at least `DUE_BYTES`. `seed` chooses the random part.
-    pub(super) fn make(&self, due: Instant, seed: u64, bytes: usize) -> Bytes {
+    pub(super) fn generate(&self, due: Instant, seed: u64, bytes: usize) -> Bytes {
         let bytes = bytes.clamp(DUE_BYTES, BODY_BYTES_MAX);
         let start = (seed % POOL_BYTES as u64) as usize;
         let mut body = self.pool[start..start + bytes].to_vec();
@@ -53,11 +53,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_says_when_it_was_due() {
+    fn body_encodes_its_due_time() {
         let bodies = Bodies::new();
         let due = Instant::now() + Duration::from_millis(7);
         for bytes in [0, 256, BODY_BYTES_MAX] {
-            let body = bodies.make(due, u64::MAX, bytes);
+            let body = bodies.generate(due, u64::MAX, bytes);
             assert_eq!(body.len(), bytes.max(DUE_BYTES));
             assert_eq!(bodies.due(&body), Some(due));
         }
@@ -65,9 +65,9 @@ mod tests {
     }
 
     #[test]
-    fn bodies_differ() {
+    fn different_seeds_produce_different_bodies() {
         let bodies = Bodies::new();
         let due = Instant::now();
-        assert_ne!(bodies.make(due, 1, 64), bodies.make(due, 2, 64));
+        assert_ne!(bodies.generate(due, 1, 64), bodies.generate(due, 2, 64));
     }
 }

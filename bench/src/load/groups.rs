@@ -7,20 +7,20 @@ use anyhow::{Context as _, Result};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use roost_client::{Accounts, Trust};
 
-use super::job::{Choice, Groups, OPENING_AT_A_TIME, Start, Tasks};
+use super::job::{Groups, OPEN_CONCURRENCY, RecipientChoice, Start, Tasks};
 use super::pacer::paces;
 use super::receiver::Receiver;
 use super::recipients::Recipients;
 use super::recorder::Recorder;
-use super::sender::{Sender, Until};
+use super::sender::{CompleteOn, Sender};
 use super::session::{Session, endpoint, endpoints};
 use crate::users::{self, Users};
 
 /// The sessions of one group.
-struct Members {
+struct GroupSessions {
     /// `None`: its messages go to each member alone.
     address: Option<String>,
-    writer: Session,
+    sender: Session,
     others: Users,
     receivers: Vec<Session>,
 }
@@ -38,19 +38,19 @@ pub(super) async fn open(
         recorder.expect_members(groups.size - 1);
     }
     let mut opened = Vec::new();
-    for people in groups.members.split(groups.members.count / groups.size) {
-        let others = Users::new(people.first + 1, people.count - 1);
+    for group_users in groups.members.split(groups.members.count / groups.size) {
+        let others = Users::new(group_users.first + 1, group_users.count - 1);
         let address = if groups.is_shared {
-            Some(create(&accounts, people.first, others).await?)
+            Some(create_group(&accounts, group_users.first, others).await?)
         } else {
             None
         };
-        let mut sessions = stream::iter(people.iter())
+        let mut sessions = stream::iter(group_users.iter())
             .map(|user| Session::open(endpoint(&endpoints, user), user, true))
-            .buffered(OPENING_AT_A_TIME);
-        opened.push(Members {
+            .buffered(OPEN_CONCURRENCY);
+        opened.push(GroupSessions {
             address,
-            writer: sessions.try_next().await?.context("a group has members")?,
+            sender: sessions.try_next().await?.context("a group has members")?,
             others,
             receivers: sessions.try_collect().await?,
         });
@@ -62,15 +62,15 @@ pub(super) async fn open(
                 tasks.spawn_local(Receiver::new(session, Rc::clone(&recorder)).run());
             }
             let sender = Sender::new(
-                group.writer,
+                group.sender,
                 Rc::clone(&recorder),
-                Recipients::new(group.others, Choice::InTurn, 0, 1),
+                Recipients::new(group.others, RecipientChoice::InTurn, 0, 1),
                 groups.body_bytes,
-                Until::Told,
+                CompleteOn::Delivered,
                 None,
             );
             let sender = match group.address {
-                Some(address) => sender.writing_to(address),
+                Some(address) => sender.with_group(address),
                 None => sender,
             };
             tasks.spawn_local(sender.run(pace));
@@ -78,7 +78,7 @@ pub(super) async fn open(
     }))
 }
 
-async fn create(accounts: &Accounts, owner: u32, others: Users) -> Result<String> {
+async fn create_group(accounts: &Accounts, owner: u32, others: Users) -> Result<String> {
     let owner = accounts.login(&users::credentials(owner))?;
     let others = others.iter().map(users::name).collect();
     let group = owner.create_group("bench", others).await;

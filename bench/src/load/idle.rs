@@ -4,14 +4,14 @@ use anyhow::Result;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tonic::transport::Endpoint;
 
-use super::job::{OPENING_AT_A_TIME, Start, Tasks};
+use super::job::{OPEN_CONCURRENCY, Start, Tasks};
 use super::session::{Session, endpoint};
 use crate::users::Users;
 
 pub(super) async fn open(servers: &[Endpoint], users: Users) -> Result<Start> {
     let sessions: Vec<Session> = stream::iter(users.iter())
         .map(|user| Session::open(endpoint(servers, user), user, true))
-        .buffer_unordered(OPENING_AT_A_TIME)
+        .buffer_unordered(OPEN_CONCURRENCY)
         .try_collect()
         .await?;
     Ok(Box::new(move |tasks: &mut Tasks| {

@@ -10,7 +10,7 @@ use crate::users::Users;
 use crate::wire::Protocol;
 
 /// Sessions that one process opens at the same time.
-pub(super) const OPENING_AT_A_TIME: usize = 64;
+pub(super) const OPEN_CONCURRENCY: usize = 64;
 
 /// A load and the servers that get it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub(crate) enum Load {
 pub(crate) struct Sends {
     pub(crate) senders: Users,
     pub(crate) recipients: Users,
-    pub(crate) choice: Choice,
+    pub(crate) choice: RecipientChoice,
     pub(crate) body_bytes: usize,
     /// For rivals only a window.
     pub(crate) pace: Pace,
@@ -78,7 +78,7 @@ pub(crate) struct Groups {
 
 /// How a sender chooses the next recipient.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) enum Choice {
+pub(crate) enum RecipientChoice {
     /// At random.
     Any,
     /// In turn, so that all recipients get the same number of messages.

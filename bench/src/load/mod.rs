@@ -26,7 +26,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-pub(crate) use job::{Choice, Groups, Job, Load, Pace, Pairs, Sends};
+pub(crate) use job::{Groups, Job, Load, Pace, Pairs, RecipientChoice, Sends};
 use job::{Start, Tasks};
 pub(crate) use recorder::Outcome;
 use recorder::Recorder;
@@ -69,18 +69,18 @@ pub(crate) enum Event {
 /// # Errors
 /// When the report cannot be written.
 pub(crate) async fn worker() -> Result<()> {
-    match LocalSet::new().run_until(work()).await {
+    match LocalSet::new().run_until(run_job()).await {
         Ok(()) => Ok(()),
-        Err(error) => say(&Event::Failed(format!("{error:#}"))),
+        Err(error) => emit(&Event::Failed(format!("{error:#}"))),
     }
 }
 
-async fn work() -> Result<()> {
+async fn run_job() -> Result<()> {
     let mut orders = BufReader::new(tokio::io::stdin()).lines();
     let job = next_line(&mut orders).await?.context("no job came")?;
     let recorder = Rc::new(Recorder::new());
     let mut start = Some(open(job, Rc::clone(&recorder)).await?);
-    say(&Event::Ready)?;
+    emit(&Event::Ready)?;
     let mut tasks = Tasks::new();
     let mut progress = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
@@ -88,17 +88,17 @@ async fn work() -> Result<()> {
             order = next_line(&mut orders) => match order? {
                 Some(Order::Go) => start.take().context("told to go twice")?(&mut tasks),
                 Some(Order::Measure) => recorder.clear(),
-                Some(Order::Stop) => return say(&Event::Outcome(Box::new(recorder.outcome()))),
+                Some(Order::Stop) => return emit(&Event::Outcome(Box::new(recorder.outcome()))),
                 // The coordinator has ended, so the counts are not needed.
                 None => bail!("the coordinator ended"),
             },
-            Some(ended) = tasks.join_next() => {
-                ended??;
+            Some(result) = tasks.join_next() => {
+                result??;
                 if tasks.is_empty() {
-                    say(&Event::Finished)?;
+                    emit(&Event::Finished)?;
                 }
             }
-            _ = progress.tick() => say(&Event::Progress(recorder.done()))?,
+            _ = progress.tick() => emit(&Event::Progress(recorder.done()))?,
         }
     }
 }
@@ -106,12 +106,12 @@ async fn work() -> Result<()> {
 /// Opens the sessions of the job.
 async fn open(job: Job, recorder: Rc<Recorder>) -> Result<Start> {
     let Job {
-        rival,
+        rival: baseline_protocol,
         servers,
         certificate,
         load,
     } = job;
-    if let Some(protocol) = rival {
+    if let Some(protocol) = baseline_protocol {
         return baselines::open(protocol, servers, load, recorder).await;
     }
     let endpoints = session::endpoints(&servers, certificate.as_deref())?;
@@ -139,7 +139,7 @@ async fn next_line<T: for<'a> Deserialize<'a>>(
 }
 
 #[allow(clippy::print_stdout, reason = "events go to standard output")]
-fn say(event: &Event) -> Result<()> {
+fn emit(event: &Event) -> Result<()> {
     println!("{}", serde_json::to_string(event)?);
     Ok(())
 }

@@ -20,10 +20,10 @@ pub(super) fn paces(pace: Pace, senders: usize) -> Vec<SenderPace> {
     match pace {
         Pace::Window(window) => (0..senders).map(|_| SenderPace::Window(window)).collect(),
         Pace::PerSecond(rate) => {
-            let (turns, dues): (Vec<_>, Vec<_>) =
+            let (due_txs, due_rxs): (Vec<_>, Vec<_>) =
                 (0..senders).map(|_| mpsc::unbounded_channel()).unzip();
-            start(rate, turns);
-            dues.into_iter().map(SenderPace::Due).collect()
+            start(rate, due_txs);
+            due_rxs.into_iter().map(SenderPace::Due).collect()
         }
     }
 }

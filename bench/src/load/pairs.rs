@@ -7,12 +7,12 @@ use anyhow::Result;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tonic::transport::Endpoint;
 
-use super::job::{Choice, OPENING_AT_A_TIME, Pairs, Start, Tasks};
+use super::job::{OPEN_CONCURRENCY, Pairs, RecipientChoice, Start, Tasks};
 use super::pacer::paces;
 use super::receiver::Receiver;
 use super::recipients::Recipients;
 use super::recorder::Recorder;
-use super::sender::{Sender, Until};
+use super::sender::{CompleteOn, Sender};
 use super::session::{Session, endpoint};
 use crate::users::Users;
 
@@ -21,9 +21,9 @@ pub(super) async fn open(
     pairs: Pairs,
     recorder: Rc<Recorder>,
 ) -> Result<Start> {
-    let senders = attached(servers, pairs.senders, 0).await?;
+    let senders = attach_all(servers, pairs.senders, 0).await?;
     // One server further than the sender, so that a message crosses from one node to another.
-    let receivers = attached(servers, pairs.receivers, 1).await?;
+    let receivers = attach_all(servers, pairs.receivers, 1).await?;
     Ok(Box::new(move |tasks: &mut Tasks| {
         for session in receivers {
             tasks.spawn_local(Receiver::new(session, Rc::clone(&recorder)).run());
@@ -34,9 +34,9 @@ pub(super) async fn open(
             let sender = Sender::new(
                 session,
                 Rc::clone(&recorder),
-                Recipients::new(Users::new(to, 1), Choice::InTurn, 0, 1),
+                Recipients::new(Users::new(to, 1), RecipientChoice::InTurn, 0, 1),
                 pairs.body_bytes,
-                Until::Told,
+                CompleteOn::Delivered,
                 None,
             );
             tasks.spawn_local(sender.run(pace));
@@ -44,10 +44,14 @@ pub(super) async fn open(
     }))
 }
 
-async fn attached(servers: &[Endpoint], users: Users, shift: u32) -> Result<Vec<Session>> {
+async fn attach_all(
+    servers: &[Endpoint],
+    users: Users,
+    server_offset: u32,
+) -> Result<Vec<Session>> {
     stream::iter((0u32..).zip(users.iter()))
-        .map(|(n, user)| Session::open(endpoint(servers, n + shift), user, true))
-        .buffered(OPENING_AT_A_TIME)
+        .map(|(n, user)| Session::open(endpoint(servers, n + server_offset), user, true))
+        .buffered(OPEN_CONCURRENCY)
         .try_collect()
         .await
 }

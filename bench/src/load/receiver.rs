@@ -12,7 +12,7 @@ use super::recorder::Recorder;
 use super::session::Session;
 
 /// Time-out for the next frame while messages or answers are outstanding.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An attached session, which starts at the cursor that its device has acknowledged.
 pub(super) struct Receiver {
@@ -38,7 +38,7 @@ impl Receiver {
     /// When the session breaks, or an entry is missing or comes twice.
     pub(super) async fn run(mut self) -> Result<()> {
         loop {
-            self.step().await?;
+            self.handle_next_frame().await?;
         }
     }
 
@@ -46,20 +46,20 @@ impl Receiver {
     ///
     /// # Errors
     /// As [`Receiver::run`], and when no frame arrives in time.
-    pub(super) async fn take(mut self, messages: u64) -> Result<Session> {
+    pub(super) async fn receive_until_acked(mut self, messages: u64) -> Result<Session> {
         while self.acked_seq < messages {
-            let step = tokio::time::timeout(SILENCE_MAX, self.step()).await;
-            step.with_context(|| {
-                let (came, acked) = (self.last_seq, self.acked_seq);
+            let result = tokio::time::timeout(FRAME_TIMEOUT, self.handle_next_frame()).await;
+            result.with_context(|| {
+                let (received, acked) = (self.last_seq, self.acked_seq);
                 format!(
-                    "{came} of {messages} messages came, {acked} are acknowledged, then nothing"
+                    "{received} of {messages} messages came, {acked} are acknowledged, then nothing"
                 )
             })??;
         }
         Ok(self.session)
     }
 
-    async fn step(&mut self) -> Result<()> {
+    async fn handle_next_frame(&mut self) -> Result<()> {
         match self.session.next().await? {
             In::Entries(entries) => self.on_entries(&entries),
             In::Ack(ack) => {
@@ -90,7 +90,7 @@ impl Receiver {
                 // The group was created.
                 continue;
             }
-            self.recorder.delivered(&envelope.body)?;
+            self.recorder.record_delivered(&envelope.body)?;
         }
         self.session.send(Out::Ack(Ack {
             cursor: Some(Cursor {

@@ -1,22 +1,22 @@
 //! The choice of the next recipient.
 
-use super::job::Choice;
+use super::job::RecipientChoice;
 use crate::users::Users;
 
 /// The recipients of one sender.
 pub(super) struct Recipients {
     users: Users,
-    choice: Choice,
+    choice: RecipientChoice,
     pub(super) state: u64,
 }
 
 impl Recipients {
     /// For the `n`th of `senders` senders.
-    pub(super) fn new(users: Users, choice: Choice, n: u64, senders: u64) -> Self {
+    pub(super) fn new(users: Users, choice: RecipientChoice, n: u64, senders: u64) -> Self {
         let state = match choice {
             // Multiplied by an odd number, the states are far apart, so that no two senders make the same choices.
-            Choice::Any => (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15),
-            Choice::InTurn => n * u64::from(users.count) / senders,
+            RecipientChoice::Any => (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15),
+            RecipientChoice::InTurn => n * u64::from(users.count) / senders,
         };
         Self {
             users,
@@ -28,12 +28,12 @@ impl Recipients {
     pub(super) fn next(&mut self) -> u32 {
         match self.choice {
             // Marsaglia's xorshift: cheap, and random enough for this choice.
-            Choice::Any => {
+            RecipientChoice::Any => {
                 self.state ^= self.state << 13;
                 self.state ^= self.state >> 7;
                 self.state ^= self.state << 17;
             }
-            Choice::InTurn => self.state += 1,
+            RecipientChoice::InTurn => self.state += 1,
         }
         self.users.first + (self.state % u64::from(self.users.count)) as u32
     }

@@ -7,14 +7,14 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use super::bodies::Bodies;
-use super::last_member::LastMember;
+use super::last_member::LastMemberTracker;
 use crate::latency::Latencies;
 
 /// Counts since the measurement began. Shared by all tasks of the process, which has one thread.
 pub(super) struct Recorder {
     pub(super) bodies: Bodies,
     outcome: RefCell<Outcome>,
-    last_member: RefCell<LastMember>,
+    last_member: RefCell<LastMemberTracker>,
 }
 
 /// What a process counted, or several together.
@@ -41,14 +41,14 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    pub(crate) fn add(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         self.done += other.done;
         self.rejected += other.rejected;
-        self.accepted.add(&other.accepted);
-        self.delivered.add(&other.delivered);
-        self.told.add(&other.told);
-        self.last_member.add(&other.last_member);
-        self.worst.add(&other.worst);
+        self.accepted.merge(&other.accepted);
+        self.delivered.merge(&other.delivered);
+        self.told.merge(&other.told);
+        self.last_member.merge(&other.last_member);
+        self.worst.merge(&other.worst);
         self.lost += other.lost;
         self.twice += other.twice;
     }
@@ -65,7 +65,7 @@ impl Recorder {
 
     /// Each message goes to a group with this number of members beside the sender.
     pub(super) fn expect_members(&self, members: u32) {
-        self.last_member.replace(LastMember::of(members));
+        self.last_member.replace(LastMemberTracker::new(members));
     }
 
     pub(super) fn done(&self) -> u64 {
@@ -81,47 +81,47 @@ impl Recorder {
     }
 
     /// This number of messages has gone the whole path.
-    pub(super) fn count(&self, messages: u64) {
+    pub(super) fn record_completed(&self, messages: u64) {
         self.outcome.borrow_mut().done += messages;
     }
 
-    pub(super) fn rejected(&self) {
+    pub(super) fn record_rejection(&self) {
         self.outcome.borrow_mut().rejected += 1;
     }
 
-    pub(super) fn accepted(&self, due: Instant) {
+    pub(super) fn record_accepted(&self, due: Instant) {
         self.outcome.borrow_mut().accepted.record(due.elapsed());
-        self.reached(self.last_member.borrow_mut().accepted(due));
+        self.record_last_member(self.last_member.borrow_mut().record_accepted(due));
     }
 
     /// The receiver has received this body.
     ///
     /// # Errors
     /// When no sender of this process made it.
-    pub(super) fn delivered(&self, body: &[u8]) -> Result<()> {
+    pub(super) fn record_delivered(&self, body: &[u8]) -> Result<()> {
         let due = self.bodies.due(body);
         let due = due.context("a body that no sender here made")?;
         self.outcome.borrow_mut().delivered.record(due.elapsed());
-        self.reached(self.last_member.borrow_mut().delivered(due));
+        self.record_last_member(self.last_member.borrow_mut().record_delivered(due));
         Ok(())
     }
 
-    fn reached(&self, last_member: Option<Duration>) {
+    fn record_last_member(&self, last_member: Option<Duration>) {
         if let Some(latency) = last_member {
             self.outcome.borrow_mut().last_member.record(latency);
         }
     }
 
-    pub(super) fn told(&self, due: Instant) {
+    pub(super) fn record_receipt(&self, due: Instant) {
         self.outcome.borrow_mut().told.record(due.elapsed());
     }
 
-    pub(super) fn twice(&self) {
+    pub(super) fn record_duplicate(&self) {
         self.outcome.borrow_mut().twice += 1;
     }
 
     /// A careful pair has finished, with its longest delivery and the number of lost messages.
-    pub(super) fn pair_ended(&self, worst: Duration, lost: u64) {
+    pub(super) fn record_pair_result(&self, worst: Duration, lost: u64) {
         let mut outcome = self.outcome.borrow_mut();
         outcome.worst.record(worst);
         outcome.lost += lost;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_client::{
-    Answer, AttachOptions, Client, Entries, Error, Incoming, Options, SendOptions, Trust,
+    AttachOptions, Client, Entries, Error, Incoming, Options, SendOptions, SendResult, Trust,
 };
 use tokio::sync::mpsc;
 
@@ -19,7 +19,7 @@ use super::recorder::Recorder;
 use crate::users;
 
 /// After this time without any news, missing messages count as lost.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LOSS_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn open(
     servers: &[String],
@@ -45,7 +45,7 @@ pub(super) async fn open(
     }
     Ok(Box::new(move |tasks: &mut Tasks| {
         let paces = paces(pairs.pace, clients.len());
-        let each = messages / clients.len().max(1) as u64;
+        let per_pair = messages / clients.len().max(1) as u64;
         for ((sender, receiver, to), pace) in clients.into_iter().zip(paces) {
             let pair = Pair {
                 sender,
@@ -54,8 +54,8 @@ pub(super) async fn open(
                 receiver,
                 recorder: Rc::clone(&recorder),
                 body_bytes: pairs.body_bytes,
-                messages: vec![Message::default(); each as usize],
-                answers: FuturesUnordered::new(),
+                messages: vec![Message::default(); per_pair as usize],
+                responses: FuturesUnordered::new(),
             };
             tasks.spawn_local(pair.run(pace));
         }
@@ -74,7 +74,7 @@ struct Pair {
     recorder: Rc<Recorder>,
     body_bytes: usize,
     messages: Vec<Message>,
-    answers: FuturesUnordered<LocalBoxFuture<'static, (usize, Result<Answer, Error>)>>,
+    responses: FuturesUnordered<LocalBoxFuture<'static, (usize, Result<SendResult, Error>)>>,
 }
 
 #[derive(Clone, Default)]
@@ -86,40 +86,40 @@ struct Message {
 
 impl Pair {
     async fn run(mut self, pace: SenderPace) -> Result<()> {
-        let SenderPace::Due(mut dues) = pace else {
+        let SenderPace::Due(mut due_rx) = pace else {
             anyhow::bail!("a careful pair works in open loop");
         };
         let mut worst = Duration::ZERO;
-        let mut news = Instant::now();
-        let (mut sent, mut open) = (0, self.messages.len());
-        while open > 0 && news.elapsed() < PATIENCE {
+        let mut last_progress = Instant::now();
+        let (mut sent, mut outstanding) = (0, self.messages.len());
+        while outstanding > 0 && last_progress.elapsed() < LOSS_TIMEOUT {
             tokio::select! {
-                due = next(&mut dues), if sent < self.messages.len() => {
+                due = next_due(&mut due_rx), if sent < self.messages.len() => {
                     self.send(sent, due?).await?;
                     sent += 1;
                 }
-                Some((n, response)) = self.answers.next() => {
+                Some((n, response)) = self.responses.next() => {
                     let message = &mut self.messages[n];
                     ensure!(response?.is_accepted(), "a message was rejected permanently");
                     message.accepted = true;
-                    self.recorder.accepted(message.due.context("it was sent")?);
-                    open -= usize::from(message.seen);
+                    self.recorder.record_accepted(message.due.context("it was sent")?);
+                    outstanding -= usize::from(message.seen);
                 }
                 Some(incoming) = self.entries.next() => {
-                    if let Some(n) = self.take(incoming)? {
+                    if let Some(n) = self.handle_incoming(incoming)? {
                         let message = &mut self.messages[n];
                         let due = message.due.context("it was sent")?;
                         worst = worst.max(due.elapsed());
-                        open -= usize::from(message.accepted);
+                        outstanding -= usize::from(message.accepted);
                     }
                 }
-                () = tokio::time::sleep(PATIENCE) => break,
+                () = tokio::time::sleep(LOSS_TIMEOUT) => break,
             }
-            news = Instant::now();
+            last_progress = Instant::now();
         }
         let accepted = self.messages.iter().filter(|message| message.accepted);
         let lost = accepted.filter(|message| !message.seen).count();
-        self.recorder.pair_ended(worst, lost as u64);
+        self.recorder.record_pair_result(worst, lost as u64);
         Ok(())
     }
 
@@ -129,20 +129,20 @@ impl Pair {
         let mut body = self
             .recorder
             .bodies
-            .make(due, n as u64, self.body_bytes)
+            .generate(due, n as u64, self.body_bytes)
             .to_vec();
         body.extend_from_slice(&u32::try_from(n)?.to_be_bytes());
         let sending = self
             .sender
             .send(&self.to, Bytes::from(body), SendOptions::default());
         let handle = sending.await?;
-        self.answers
+        self.responses
             .push(Box::pin(async move { (n, handle.await) }));
         Ok(())
     }
 
     /// Returns the number of the message, if it arrives for the first time.
-    fn take(&mut self, incoming: Incoming) -> Result<Option<usize>> {
+    fn handle_incoming(&mut self, incoming: Incoming) -> Result<Option<usize>> {
         self.receiver.ack(incoming.cursor());
         let Incoming::Delivery(delivery) = incoming else {
             anyhow::bail!("entries are missing or have expired");
@@ -157,15 +157,15 @@ impl Pair {
             .get_mut(n)
             .context("a message that was never sent")?;
         if std::mem::replace(&mut message.seen, true) {
-            self.recorder.twice();
+            self.recorder.record_duplicate();
             return Ok(None);
         }
-        self.recorder.delivered(body)?;
-        self.recorder.count(1);
+        self.recorder.record_delivered(body)?;
+        self.recorder.record_completed(1);
         Ok(Some(n))
     }
 }
 
-async fn next(dues: &mut mpsc::UnboundedReceiver<Instant>) -> Result<Instant> {
-    dues.recv().await.context("the pacer ended")
+async fn next_due(due_rx: &mut mpsc::UnboundedReceiver<Instant>) -> Result<Instant> {
+    due_rx.recv().await.context("the pacer ended")
 }

@@ -11,7 +11,7 @@ use roost_client::wire::v1::{Kind, ReceiptAck, Receipts, Send, SendResponse, Sta
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::conversation::{Conversation, Message, Step};
+use super::conversation::{Conversation, Message, SendOutcome};
 use super::pacer::SenderPace;
 use super::recipients::Recipients;
 use super::recorder::Recorder;
@@ -19,7 +19,7 @@ use super::session::Session;
 use crate::users;
 
 /// The pause before a temporarily rejected message is sent again.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of messages in flight in open loop. Further due messages wait here, and the wait counts in their latency.
 const OPEN_LOOP_WINDOW: usize = 1000;
 
@@ -28,11 +28,11 @@ const GROUP: u32 = 0;
 
 /// The status at which a message is done.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Until {
+pub(super) enum CompleteOn {
     /// *Accepted*.
     Accepted,
     /// *Delivered*, as reported to the sender's attached device, which acknowledges the receipt.
-    Told,
+    Delivered,
 }
 
 /// A session that sends, and the conversations that it has open.
@@ -43,14 +43,14 @@ pub(super) struct Sender {
     /// All messages go to this group instead.
     group: Option<String>,
     body_bytes: usize,
-    until: Until,
+    complete_on: CompleteOn,
     /// Messages that are left to send. `None`: the sender never stops.
-    left: Option<u64>,
+    remaining: Option<u64>,
     conversations: BTreeMap<u32, Conversation>,
     stalled: Vec<u32>,
     /// When the stalled conversations send again.
     resume_at: Instant,
-    under_way: usize,
+    in_flight: usize,
 }
 
 impl Sender {
@@ -59,8 +59,8 @@ impl Sender {
         recorder: Rc<Recorder>,
         recipients: Recipients,
         body_bytes: usize,
-        until: Until,
-        left: Option<u64>,
+        complete_on: CompleteOn,
+        remaining: Option<u64>,
     ) -> Self {
         Self {
             session,
@@ -68,17 +68,17 @@ impl Sender {
             recipients,
             group: None,
             body_bytes,
-            until,
-            left,
+            complete_on,
+            remaining,
             conversations: BTreeMap::new(),
             stalled: Vec::new(),
             resume_at: Instant::now(),
-            under_way: 0,
+            in_flight: 0,
         }
     }
 
     /// The same with a group instead of the recipients.
-    pub(super) fn writing_to(self, group: String) -> Self {
+    pub(super) fn with_group(self, group: String) -> Self {
         let group = Some(group);
         Self { group, ..self }
     }
@@ -94,16 +94,16 @@ impl Sender {
         };
         loop {
             if due.is_none() {
-                while self.under_way < window && self.left != Some(0) {
+                while self.in_flight < window && self.remaining != Some(0) {
                     self.send(Instant::now());
                 }
             }
-            if self.under_way == 0 && self.left == Some(0) {
+            if self.in_flight == 0 && self.remaining == Some(0) {
                 return Ok(());
             }
             tokio::select! {
                 frame = self.session.next() => self.on_frame(frame?)?,
-                next = next_due(&mut due), if self.under_way < window => self.send(next?),
+                next = next_due(&mut due), if self.in_flight < window => self.send(next?),
                 () = tokio::time::sleep_until(self.resume_at.into()), if !self.stalled.is_empty() => self.resend()?,
             }
         }
@@ -119,8 +119,8 @@ impl Sender {
             .conversations
             .entry(to)
             .or_insert_with(Conversation::new);
-        self.under_way += 1;
-        self.left = self.left.map(|left| left - 1);
+        self.in_flight += 1;
+        self.remaining = self.remaining.map(|remaining| remaining - 1);
         if let Some(message) = conversation.push(Uuid::new_v4(), sent_at_ms, due) {
             self.transmit(to, message);
         }
@@ -131,11 +131,11 @@ impl Sender {
         let body = self
             .recorder
             .bodies
-            .make(message.due, seed, self.body_bytes);
+            .generate(message.due, seed, self.body_bytes);
         self.session.send(Out::Send(Send {
             id: message.id.to_string(),
             to: self.group.clone().unwrap_or_else(|| users::name(to)),
-            producer_id: message.chain,
+            producer_id: message.producer_id,
             position: message.position,
             kind: Kind::Data.into(),
             body,
@@ -151,8 +151,8 @@ impl Sender {
     fn resend(&mut self) -> Result<()> {
         for to in std::mem::take(&mut self.stalled) {
             let conversation = self.conversations.get_mut(&to).context("it was stalled")?;
-            let again: Vec<_> = conversation.resend().collect();
-            for message in again {
+            let messages: Vec<_> = conversation.resend().collect();
+            for message in messages {
                 self.transmit(to, message);
             }
         }
@@ -161,7 +161,7 @@ impl Sender {
 
     fn on_frame(&mut self, frame: In) -> Result<()> {
         match frame {
-            In::Send(response) => self.on_answer(&response),
+            In::Send(response) => self.on_response(&response),
             In::Receipts(receipts) => self.on_receipts(&receipts),
             In::Ack(_) | In::Watching(_) => Ok(()),
             // The notice that the group was created.
@@ -170,29 +170,29 @@ impl Sender {
         }
     }
 
-    fn on_answer(&mut self, response: &SendResponse) -> Result<()> {
-        let to = self.number(&response.to);
+    fn on_response(&mut self, response: &SendResponse) -> Result<()> {
+        let to = self.recipient_number(&response.to);
         let to = to.context("an answer about an unknown user")?;
         let conversation = self.conversations.get_mut(&to);
         let conversation = conversation.context("an answer about a user without messages")?;
-        match conversation.answer(response)? {
-            Step::Accepted(due) => {
-                self.recorder.accepted(due);
-                match self.until {
-                    Until::Accepted => {
-                        conversation.forget_accepted();
+        match conversation.handle_response(response)? {
+            SendOutcome::Accepted(due) => {
+                self.recorder.record_accepted(due);
+                match self.complete_on {
+                    CompleteOn::Accepted => {
+                        conversation.clear_accepted();
                         self.finish(1);
                     }
-                    Until::Told => self.settle(to)?,
+                    CompleteOn::Delivered => self.complete_delivered(to)?,
                 }
             }
-            Step::Rejected => bail!("rejected permanently: {:?}", response.error),
-            Step::Wait => self.recorder.rejected(),
+            SendOutcome::Rejected => bail!("rejected permanently: {:?}", response.error),
+            SendOutcome::RetryLater => self.recorder.record_rejection(),
         }
         let conversation = self.conversations.get(&to);
         if conversation.is_some_and(Conversation::is_stalled) {
             if self.stalled.is_empty() {
-                self.resume_at = Instant::now() + PAUSE;
+                self.resume_at = Instant::now() + RETRY_DELAY;
             }
             self.stalled.push(to);
         }
@@ -204,7 +204,7 @@ impl Sender {
             if receipt.status() != Status::Delivered {
                 bail!("an unexpected receipt: {receipt:?}");
             }
-            let from = self.number(&receipt.peer);
+            let from = self.recipient_number(&receipt.peer);
             let from = from.context("a receipt of an unknown user")?;
             let conversation = self
                 .conversations
@@ -212,9 +212,9 @@ impl Sender {
                 .or_insert_with(Conversation::new);
             conversation.delivered(receipt.up_to_seq);
             for range in &receipt.ranges {
-                conversation.delivered_exactly(range.first..=range.last);
+                conversation.mark_range_delivered(range.first..=range.last);
             }
-            self.settle(from)?;
+            self.complete_delivered(from)?;
         }
         let newest = receipts
             .receipts
@@ -228,27 +228,27 @@ impl Sender {
     }
 
     /// The recipient with this address.
-    fn number(&self, address: &str) -> Option<u32> {
+    fn recipient_number(&self, address: &str) -> Option<u32> {
         match &self.group {
             Some(group) => (group == address).then_some(GROUP),
             None => users::number(address),
         }
     }
 
-    fn settle(&mut self, to: u32) -> Result<()> {
+    fn complete_delivered(&mut self, to: u32) -> Result<()> {
         let conversation = self.conversations.get_mut(&to).context("it was there")?;
-        let mut told = 0;
-        while let Some(due) = conversation.next_told() {
-            self.recorder.told(due);
-            told += 1;
+        let mut completed = 0;
+        while let Some(due) = conversation.pop_delivered() {
+            self.recorder.record_receipt(due);
+            completed += 1;
         }
-        self.finish(told);
+        self.finish(completed);
         Ok(())
     }
 
     fn finish(&mut self, messages: usize) {
-        self.under_way -= messages;
-        self.recorder.count(messages as u64);
+        self.in_flight -= messages;
+        self.recorder.record_completed(messages as u64);
     }
 }
 

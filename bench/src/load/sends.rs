@@ -6,23 +6,23 @@ use anyhow::Result;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use tonic::transport::Endpoint;
 
-use super::job::{OPENING_AT_A_TIME, Sends, Start, Tasks};
+use super::job::{OPEN_CONCURRENCY, Sends, Start, Tasks};
 use super::pacer::paces;
 use super::recipients::Recipients;
 use super::recorder::Recorder;
-use super::sender::{Sender, Until};
+use super::sender::{CompleteOn, Sender};
 use super::session::{Session, endpoint};
 
 /// `user_of` gives the user of each sender's session.
 pub(super) async fn open(
     servers: &[Endpoint],
     sends: Sends,
-    user_of: impl Fn(u32) -> u32,
+    session_user: impl Fn(u32) -> u32,
     recorder: Rc<Recorder>,
 ) -> Result<Start> {
     let sessions: Vec<Session> = stream::iter(sends.senders.iter())
-        .map(|sender| Session::open(endpoint(servers, sender), user_of(sender), false))
-        .buffered(OPENING_AT_A_TIME)
+        .map(|sender| Session::open(endpoint(servers, sender), session_user(sender), false))
+        .buffered(OPEN_CONCURRENCY)
         .try_collect()
         .await?;
     Ok(Box::new(move |tasks: &mut Tasks| {
@@ -34,7 +34,7 @@ pub(super) async fn open(
                 Rc::clone(&recorder),
                 Recipients::new(sends.recipients, sends.choice, n, count),
                 sends.body_bytes,
-                Until::Accepted,
+                CompleteOn::Accepted,
                 sends.share(n, count),
             );
             tasks.spawn_local(sender.run(pace));

@@ -19,7 +19,7 @@ use crate::users;
 /// A frame may hold a whole window of bodies.
 const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Time-out for connecting and greeting. It is long, because many sessions may open at once.
-const OPEN_WITHIN: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The servers with these URLs, for connections with TLS if there is a certificate.
 ///
@@ -63,12 +63,12 @@ pub(crate) struct Session {
 /// The server has no room or no leader for this session. The user must connect to another server.
 #[derive(Debug, thiserror::Error)]
 #[error("the server said goodbye: {0:?}")]
-pub(super) struct Elsewhere(pub(super) Goodbye);
+pub(super) struct Redirect(pub(super) Goodbye);
 
 /// The server's clock, as given in the greeting.
 #[derive(Clone, Copy)]
 struct ServerClock {
-    greeted: Instant,
+    welcomed_at: Instant,
     time_ms: u64,
 }
 
@@ -78,14 +78,14 @@ impl Session {
     /// # Errors
     /// When the server does not welcome the session.
     pub(crate) async fn open(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
-        let opening = tokio::time::timeout(OPEN_WITHIN, Self::greet(server, user, attach));
+        let opening = tokio::time::timeout(OPEN_TIMEOUT, Self::handshake(server, user, attach));
         let opened = opening.await.context("the server took too long");
         opened
             .flatten()
             .with_context(|| format!("a session at {}", server.uri()))
     }
 
-    async fn greet(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
+    async fn handshake(server: &Endpoint, user: u32, attach: bool) -> Result<Self> {
         let channel = server.connect().await?;
         let (outbound, frames) = mpsc::unbounded_channel();
         outbound.send(frame(Out::Hello(Hello {
@@ -107,19 +107,19 @@ impl Session {
                 inbound,
                 acked_seq: welcome.cursor.unwrap_or_default().seq,
                 clock: ServerClock {
-                    greeted: Instant::now(),
+                    welcomed_at: Instant::now(),
                     time_ms: welcome.server_time_ms,
                 },
             }),
-            Some(In::Goodbye(goodbye)) => Err(farewell(goodbye)),
+            Some(In::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
             other => bail!("no welcome but {other:?}"),
         }
     }
 
     /// The server's current time in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
-        let since = self.clock.greeted.elapsed().as_millis();
-        self.clock.time_ms + u64::try_from(since).unwrap_or(u64::MAX)
+        let elapsed_ms = self.clock.welcomed_at.elapsed().as_millis();
+        self.clock.time_ms + u64::try_from(elapsed_ms).unwrap_or(u64::MAX)
     }
 
     /// Queues a frame. If the session has ended, the frame is dropped, and [`Session::next`] fails with the server's reason.
@@ -133,16 +133,16 @@ impl Session {
     /// When the session has ended.
     pub(crate) async fn next(&mut self) -> Result<In> {
         match self.inbound.message().await?.and_then(|frame| frame.frame) {
-            Some(In::Goodbye(goodbye)) => Err(farewell(goodbye)),
+            Some(In::Goodbye(goodbye)) => Err(goodbye_error(goodbye)),
             Some(frame) => Ok(frame),
             None => bail!("the server ended the session"),
         }
     }
 }
 
-fn farewell(goodbye: Goodbye) -> anyhow::Error {
+fn goodbye_error(goodbye: Goodbye) -> anyhow::Error {
     if goodbye.error.as_ref().is_some_and(|error| error.retryable) {
-        Elsewhere(goodbye).into()
+        Redirect(goodbye).into()
     } else {
         anyhow::anyhow!("the server said goodbye: {:?}", goodbye.error)
     }

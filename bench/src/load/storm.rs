@@ -10,7 +10,7 @@ use tonic::transport::Endpoint;
 use super::job::{Start, Tasks};
 use super::receiver::Receiver;
 use super::recorder::Recorder;
-use super::session::{Elsewhere, Session, endpoint};
+use super::session::{Redirect, Session, endpoint};
 use crate::users::Users;
 
 /// Connections that are opened at the same time. A listener's backlog is 1,024.
@@ -34,31 +34,31 @@ pub(super) fn open(
         messages,
         recorder,
     });
-    together(users, move |user, connecting| {
+    spawn_per_user(users, move |user, connecting| {
         let storm = Rc::clone(&storm);
-        async move { storm.take(user, &connecting).await }
+        async move { storm.receive_all(user, &connecting).await }
     })
 }
 
 /// Starts a task for each user. `take` connects the user, within the limit of the semaphore, and returns the session
 /// when the user has its messages. The session stays open until all users have theirs.
-pub(super) fn together<S, F>(
+pub(super) fn spawn_per_user<S, F>(
     users: Users,
-    take: impl Fn(u32, Rc<Semaphore>) -> F + 'static,
+    receive: impl Fn(u32, Rc<Semaphore>) -> F + 'static,
 ) -> Start
 where
     F: Future<Output = Result<S>> + 'static,
 {
     Box::new(move |tasks: &mut Tasks| {
         let connecting = Rc::new(Semaphore::new(CONNECTING_MAX));
-        let (all, stay) = watch::channel(());
+        let (pending, all_done) = watch::channel(());
         for user in users.iter() {
-            let taken = take(user, Rc::clone(&connecting));
-            let (done, mut stay) = (all.clone(), stay.clone());
+            let receiving = receive(user, Rc::clone(&connecting));
+            let (done, mut all_done) = (pending.clone(), all_done.clone());
             tasks.spawn_local(async move {
-                let _session = taken.await?;
+                let _session = receiving.await?;
                 drop(done);
-                while stay.changed().await.is_ok() {}
+                while all_done.changed().await.is_ok() {}
                 Ok(())
             });
         }
@@ -67,26 +67,26 @@ where
 
 impl Storm {
     /// Receives all messages of a user. Connects to another server as often as a server asks for it.
-    async fn take(&self, user: u32, connecting: &Semaphore) -> Result<Session> {
-        let mut turn = user;
+    async fn receive_all(&self, user: u32, connecting: &Semaphore) -> Result<Session> {
+        let mut server_index = user;
         loop {
-            let server = endpoint(&self.servers, turn);
-            let error = match self.take_at(server, user, connecting).await {
+            let server = endpoint(&self.servers, server_index);
+            let error = match self.receive_from(server, user, connecting).await {
                 Ok(session) => return Ok(session),
                 Err(error) => error,
             };
-            let Some(Elsewhere(goodbye)) = error.downcast_ref() else {
+            let Some(Redirect(goodbye)) = error.downcast_ref() else {
                 return Err(error).with_context(|| format!("user {user} at {}", server.uri()));
             };
-            self.recorder.rejected();
-            turn += 1;
+            self.recorder.record_rejection();
+            server_index += 1;
             let error = goodbye.error.as_ref();
             let after_ms = error.map_or(0, |error| error.retry_after_ms);
             tokio::time::sleep(Duration::from_millis(goodbye.after_ms.max(after_ms))).await;
         }
     }
 
-    async fn take_at(
+    async fn receive_from(
         &self,
         server: &Endpoint,
         user: u32,
@@ -96,8 +96,8 @@ impl Storm {
         let session = Session::open(server, user, true).await?;
         drop(permit);
         let receiver = Receiver::new(session, Rc::clone(&self.recorder));
-        let session = receiver.take(self.messages).await?;
-        self.recorder.count(self.messages);
+        let session = receiver.receive_until_acked(self.messages).await?;
+        self.recorder.record_completed(self.messages);
         Ok(session)
     }
 }

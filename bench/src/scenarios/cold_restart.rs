@@ -5,46 +5,50 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::generators::Fleet;
-use crate::load::{Choice, Load, Pace, Sends};
+use crate::load::{Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
-use crate::users::{SENDERS_FROM, Users};
+use crate::users::{FIRST_SENDER, Users};
 
-pub(super) const SENDERS: Users = Users::new(SENDERS_FROM, 10);
+pub(super) const SENDERS: Users = Users::new(FIRST_SENDER, 10);
 /// Enough recipients to keep every queue far below its limit.
 pub(super) const RECIPIENTS: Users = Users::new(0, 1_000);
 const BODY_BYTES: usize = 64 << 10;
 /// Messages with bodies of this size in flight for each sender.
 const WINDOW: usize = 8;
 pub(super) const GIB: u64 = 1 << 30;
-const FILL_LIMIT: Duration = Duration::from_secs(1_800);
+const FILL_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let mut roost = Roost::start(plan, plan.shards).await?;
-    roost.add(SENDERS).await?;
-    roost.add(RECIPIENTS).await?;
+    roost.add_users(SENDERS).await?;
+    roost.add_users(RECIPIENTS).await?;
     let mut run = Run::default();
     let mut filled = 0;
     for size in plan.recover_gib() {
         fill(&roost, (size * GIB).saturating_sub(filled)).await?;
         filled = size * GIB;
-        let held = roost.disk_bytes()? as f64 / roost.replicas() / GIB as f64;
+        let stored_gib = roost.disk_bytes()? as f64 / roost.replicas() / GIB as f64;
         roost.cluster.kill_all().await?;
         let start = Instant::now();
         roost.cluster.start_all()?;
         roost.cluster.wait_ready().await?;
-        let took = start.elapsed().as_secs_f64();
-        progress::show(
+        let elapsed = start.elapsed().as_secs_f64();
+        progress::log(
             "G",
-            &format!("ready after {took:.1} s over {size} GiB of bodies a node"),
+            &format!("ready after {elapsed:.1} s over {size} GiB of bodies a node"),
         );
-        run.add(format!("ready over {size} GiB of bodies a node"), "s", took);
+        run.add(
+            format!("ready over {size} GiB of bodies a node"),
+            "s",
+            elapsed,
+        );
         run.add(
             format!("files of a node with {size} GiB of bodies"),
             "GiB",
-            held,
+            stored_gib,
         );
     }
     roost.stop().await?;
@@ -56,19 +60,19 @@ pub(super) async fn fill(roost: &Roost, bytes: u64) -> Result<()> {
     let load = Load::Sends(Sends {
         senders: SENDERS,
         recipients: RECIPIENTS,
-        choice: Choice::InTurn,
+        choice: RecipientChoice::InTurn,
         body_bytes: BODY_BYTES,
         pace: Pace::Window(WINDOW),
         messages: Some(bytes / BODY_BYTES as u64),
     });
-    let say = |time: Duration, done: u64| {
+    let log_progress = |time: Duration, done: u64| {
         if time.as_secs().is_multiple_of(5) {
             let mib = (done * BODY_BYTES as u64) >> 20;
-            progress::show(
+            progress::log(
                 "G",
                 &format!("{:3.0} s: {mib} MiB of bodies", time.as_secs_f64()),
             );
         }
     };
-    Fleet::complete(&roost.target(), load, FILL_LIMIT, say).await
+    Fleet::run_to_completion(&roost.target(), load, FILL_TIMEOUT, log_progress).await
 }

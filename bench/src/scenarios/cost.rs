@@ -12,19 +12,19 @@ use crate::window::Window;
 /// # Errors
 /// When a generator or a node fails, or no message was done.
 pub(super) async fn measure(
-    row: &str,
+    scenario: &str,
     roost: &Roost,
     load: Load,
     plan: &Plan,
 ) -> Result<(Run, Outcome)> {
     let target = roost.target();
-    let window = Window::open(row, &target, load, plan).await?;
+    let window = Window::open(scenario, &target, load, plan).await?;
     let (disk_before, syncs_before) = (roost.disk_bytes()?, roost.syncs().await?);
-    let counted = window.measure().await?;
+    let result = window.measure().await?;
     let syncs = roost.syncs().await? - syncs_before;
     let disk = roost.disk_bytes()?.saturating_sub(disk_before);
 
-    let (mut run, outcome) = (counted.run, counted.outcome);
+    let (mut run, outcome) = (result.run, result.outcome);
     let (messages, replicas) = (outcome.done as f64, roost.replicas());
     let rejected = outcome.rejected as f64;
     run.add(
@@ -36,13 +36,13 @@ pub(super) async fn measure(
     run.add(
         "written to disk, a replica",
         "bytes per message",
-        counted.written_bytes as f64 / messages / replicas,
+        result.written_bytes as f64 / messages / replicas,
     );
     run.add(
         "held on disk, a replica",
         "bytes per message",
         disk as f64 / messages / replicas,
     );
-    run.add("memory, all nodes", "MiB", mib(counted.memory_bytes));
+    run.add("memory, all nodes", "MiB", mib(result.memory_bytes));
     Ok((run, outcome))
 }

@@ -10,42 +10,42 @@ use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
-use crate::users::{SENDERS_FROM, Users};
+use crate::users::{FIRST_SENDER, Users};
 
 const PAIRS: u32 = 50;
 const BODY_BYTES: usize = 256;
-const PER_SECOND: f64 = 1000.0;
+const MESSAGES_PER_SECOND: f64 = 1000.0;
 /// The time before the node dies, and after.
-const BEFORE: Duration = Duration::from_secs(4);
-const AFTER: Duration = Duration::from_secs(8);
+const BEFORE_KILL: Duration = Duration::from_secs(4);
+const AFTER_KILL: Duration = Duration::from_secs(8);
 const VICTIM: u16 = 2;
-const LIMIT: Duration = Duration::from_secs(90);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let mut roost = Roost::start(plan, plan.shards).await?;
-    let (senders, receivers) = (Users::new(SENDERS_FROM, PAIRS), Users::new(0, PAIRS));
-    roost.add(senders).await?;
-    roost.add(receivers).await?;
+    let (senders, receivers) = (Users::new(FIRST_SENDER, PAIRS), Users::new(0, PAIRS));
+    roost.add_users(senders).await?;
+    roost.add_users(receivers).await?;
     let pairs = Pairs {
         senders,
         receivers,
         body_bytes: BODY_BYTES,
-        pace: Pace::PerSecond(PER_SECOND),
+        pace: Pace::PerSecond(MESSAGES_PER_SECOND),
     };
-    let messages = PER_SECOND * (BEFORE + AFTER).as_secs_f64();
+    let messages = MESSAGES_PER_SECOND * (BEFORE_KILL + AFTER_KILL).as_secs_f64();
     let load = Load::Careful(pairs, messages as u64);
     let mut fleet = Fleet::start(&roost.target(), load, 1).await?;
-    fleet.order(Order::Go).await?;
-    let say = |time: Duration, done: u64| {
-        progress::show(
+    fleet.broadcast(Order::Go).await?;
+    let log_progress = |time: Duration, done: u64| {
+        progress::log(
             "E",
             &format!("{:3.0} s: {done} delivered", time.as_secs_f64()),
         );
     };
-    fleet.run_for(BEFORE, say).await?;
+    fleet.run_for(BEFORE_KILL, log_progress).await?;
     roost.cluster.node_mut(VICTIM).kill().await?;
-    progress::show("E", &format!("node-{VICTIM} is dead"));
-    fleet.finished(LIMIT, say).await?;
+    progress::log("E", &format!("node-{VICTIM} is dead"));
+    fleet.wait_finished(FINISH_TIMEOUT, log_progress).await?;
     let total = fleet.stop().await?;
     roost.stop().await?;
 

@@ -8,51 +8,51 @@ use anyhow::Result;
 
 use crate::generators::Fleet;
 use crate::latency::Latencies;
-use crate::load::{Choice, Load, Order, Outcome, Pace, Pairs, Sends};
+use crate::load::{Load, Order, Outcome, Pace, Pairs, RecipientChoice, Sends};
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
-use crate::users::{SENDERS_FROM, Users};
+use crate::users::{FIRST_SENDER, Users};
 use crate::window::Window;
 
 const PAIRS: u32 = 50;
 /// Far from saturation, where a user notices each delay.
-const PER_SECOND: f64 = 200.0;
+const MESSAGES_PER_SECOND: f64 = 200.0;
 const BODY_BYTES: usize = 256;
 /// The users of both measurements.
-pub(super) const SENDERS: Users = Users::new(SENDERS_FROM, 2 * PAIRS);
+pub(super) const SENDERS: Users = Users::new(FIRST_SENDER, 2 * PAIRS);
 pub(super) const RECEIVERS: Users = Users::new(0, 2 * PAIRS);
 
 /// One for each connection; all are connections of the first.
 const FLOODERS: Users = Users::new(SENDERS.first + SENDERS.count, 30);
-const FLOODED: Users = Users::new(RECEIVERS.count, 1_000);
+const FLOOD_RECIPIENTS: Users = Users::new(RECEIVERS.count, 1_000);
 /// Messages in flight for each connection of the flood: almost as many as a server accepts.
 const FLOOD_WINDOW: usize = 1_000;
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let roost = Roost::start_with(plan, plan.shards, "").await?;
     let flooder = Users::new(FLOODERS.first, 1);
-    for users in [SENDERS, RECEIVERS, flooder, FLOODED] {
-        roost.add(users).await?;
+    for users in [SENDERS, RECEIVERS, flooder, FLOOD_RECIPIENTS] {
+        roost.add_users(users).await?;
     }
-    let alone = measure(&roost, 0, plan).await?;
-    progress::show("I", "the flood begins");
+    let quiet = measure(&roost, 0, plan).await?;
+    progress::log("I", "the flood begins");
     let mut flood = Fleet::start(&roost.target(), flood(), 1).await?;
-    flood.order(Order::Go).await?;
-    let beside = measure(&roost, 1, plan).await?;
+    flood.broadcast(Order::Go).await?;
+    let flooded = measure(&roost, 1, plan).await?;
     let flood = flood.stop().await?;
     roost.stop().await?;
 
     let p99_ms = |latencies: &Latencies| latencies.quantile_ms(0.99);
-    let (alone_ms, beside_ms) = (p99_ms(&alone.delivered), p99_ms(&beside.delivered));
+    let (quiet_ms, flooded_ms) = (p99_ms(&quiet.delivered), p99_ms(&flooded.delivered));
     let mut run = Run::default();
-    run.add("delivered p99", "ms", alone_ms);
-    run.add("delivered p99 beside a flood", "ms", beside_ms);
+    run.add("delivered p99", "ms", quiet_ms);
+    run.add("delivered p99 beside a flood", "ms", flooded_ms);
     run.add(
         "p99 beside a flood, of that alone",
         "times",
-        beside_ms / alone_ms,
+        flooded_ms / quiet_ms,
     );
     run.add("accepted from the flood", "messages", flood.done as f64);
     Ok(run)
@@ -64,7 +64,7 @@ pub(super) async fn measure(roost: &Roost, n: u32, plan: &Plan) -> Result<Outcom
         senders: Users::new(SENDERS.first + n * PAIRS, PAIRS),
         receivers: Users::new(RECEIVERS.first + n * PAIRS, PAIRS),
         body_bytes: BODY_BYTES,
-        pace: Pace::PerSecond(PER_SECOND),
+        pace: Pace::PerSecond(MESSAGES_PER_SECOND),
     });
     let target = roost.target();
     let window = Window::open("I", &target, pairs, plan).await?;
@@ -74,8 +74,8 @@ pub(super) async fn measure(roost: &Roost, n: u32, plan: &Plan) -> Result<Outcom
 fn flood() -> Load {
     Load::Flood(Sends {
         senders: FLOODERS,
-        recipients: FLOODED,
-        choice: Choice::Any,
+        recipients: FLOOD_RECIPIENTS,
+        choice: RecipientChoice::Any,
         body_bytes: BODY_BYTES,
         pace: Pace::Window(FLOOD_WINDOW),
         messages: None,

@@ -21,35 +21,35 @@ use crate::{procfs, progress};
 
 const FILE_BYTES: usize = 4 << 20;
 /// Transfers at the same time, each of its own user.
-const TRANSFERS: Users = Users::new(40_000, 8);
+const TRANSFER_USERS: Users = Users::new(40_000, 8);
 /// Uploads that would take minutes.
 const SLOW_UPLOADS: usize = 500;
 /// Bytes that a slow upload sends at once, and the pause before the next ones: 16 KiB a second.
-const SLOW_BYTES: usize = 4 << 10;
-const SLOW_PAUSE: Duration = Duration::from_millis(250);
+const SLOW_CHUNK_BYTES: usize = 4 << 10;
+const SLOW_CHUNK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Servers that keep files.
-pub(crate) struct Web {
+pub(crate) struct FileServers {
     /// `host:port` each.
     pub(crate) servers: Vec<String>,
     pub(crate) pids: Vec<u32>,
     /// Whether clients log in. Those of nginx do not, and write any path.
-    pub(crate) has_users: bool,
+    pub(crate) requires_login: bool,
 }
 
 /// For the first figures, uploads may be as fast as the machine allows.
 const UNLIMITED: &str = "[media]\nupload_bytes_per_second = 68719476736\n";
 
 /// Starts a cluster with these settings.
-async fn start(plan: &Plan, toml: &str) -> Result<(Roost, Arc<Web>)> {
+async fn start(plan: &Plan, toml: &str) -> Result<(Roost, Arc<FileServers>)> {
     let roost = Roost::start_with(plan, plan.shards, toml).await?;
-    roost.add(TRANSFERS).await?;
+    roost.add_users(TRANSFER_USERS).await?;
     let address = |url: String| url.trim_start_matches("http://").to_owned();
     let nodes = roost.cluster.nodes().iter();
-    let web = Web {
+    let web = FileServers {
         servers: nodes.map(|node| address(node.web_url())).collect(),
         pids: roost.target().pids,
-        has_users: true,
+        requires_login: true,
     };
     Ok((roost, Arc::new(web)))
 }
@@ -60,64 +60,64 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
     roost.stop().await?;
 
     let (roost, web) = start(plan, "").await?;
-    progress::show("L", "slow uploads");
+    progress::log("L", "slow uploads");
     let before = procfs::usage(&web.pids)?.memory_bytes;
     let mut slow = JoinSet::new();
     for number in 0..SLOW_UPLOADS {
         slow.spawn(Arc::clone(&web).upload_slowly(number));
     }
-    sleep(plan.measured()).await;
-    if let Some(ended) = slow.try_join_next() {
-        ended??;
+    sleep(plan.measure_duration()).await;
+    if let Some(result) = slow.try_join_next() {
+        result??;
         bail!("a slow upload has ended");
     }
-    let grown = procfs::usage(&web.pids)?
+    let growth = procfs::usage(&web.pids)?
         .memory_bytes
         .saturating_sub(before);
     slow.shutdown().await;
-    let kib = grown as f64 / 1024.0 / SLOW_UPLOADS as f64;
+    let kib = growth as f64 / 1024.0 / SLOW_UPLOADS as f64;
     run.add("memory of all nodes for a slow upload", "KiB", kib);
     roost.stop().await?;
 
     // A new cluster, because the disk still has to write what the slow uploads have left.
     let (roost, web) = start(plan, "").await?;
     for users in [fairness::SENDERS, fairness::RECEIVERS] {
-        roost.add(users).await?;
+        roost.add_users(users).await?;
     }
 
-    let alone = fairness::measure(&roost, 0, plan).await?;
-    progress::show("L", "the uploads begin");
+    let quiet = fairness::measure(&roost, 0, plan).await?;
+    progress::log("L", "the uploads begin");
     let (transfers, start) = (Transfers::start(&web, Kind::Upload), Instant::now());
-    let beside = fairness::measure(&roost, 1, plan).await?;
+    let loaded = fairness::measure(&roost, 1, plan).await?;
     let rate = transfers.bytes() as f64 / 1e6 / start.elapsed().as_secs_f64();
     transfers.stop().await?;
     roost.stop().await?;
-    let [alone_ms, beside_ms] = [alone, beside].map(|one| one.delivered.quantile_ms(0.99));
-    run.add("others' delivered p99", "ms", alone_ms);
-    run.add("others' delivered p99 beside uploads", "ms", beside_ms);
+    let [quiet_ms, loaded_ms] = [quiet, loaded].map(|outcome| outcome.delivered.quantile_ms(0.99));
+    run.add("others' delivered p99", "ms", quiet_ms);
+    run.add("others' delivered p99 beside uploads", "ms", loaded_ms);
     run.add("rate of these uploads", "MB/s", rate);
     Ok(run)
 }
 
 /// What uploads and downloads cost.
-pub(crate) async fn measure(web: &Arc<Web>, plan: &Plan) -> Result<Run> {
+pub(crate) async fn measure(web: &Arc<FileServers>, plan: &Plan) -> Result<Run> {
     let mut run = Run::default();
     for (kind, name) in [(Kind::Upload, "upload"), (Kind::Download, "download")] {
-        progress::show("L", name);
+        progress::log("L", name);
         let transfers = Transfers::start(web, kind);
         sleep(plan.warm_up()).await;
         let before = (procfs::usage(&web.pids)?.cpu, transfers.bytes());
         let start = Instant::now();
-        sleep(plan.measured()).await;
+        sleep(plan.measure_duration()).await;
         let after = (procfs::usage(&web.pids)?.cpu, transfers.bytes());
-        let took = start.elapsed();
+        let elapsed = start.elapsed();
         transfers.stop().await?;
         let megabytes = (after.1 - before.1) as f64 / 1e6;
         let cpu = (after.0 - before.0).as_secs_f64();
         run.add(
             format!("{name}: rate"),
             "MB/s",
-            megabytes / took.as_secs_f64(),
+            megabytes / elapsed.as_secs_f64(),
         );
         run.add(
             format!("{name}: per server CPU-second"),
@@ -141,9 +141,9 @@ struct Transfers {
 }
 
 impl Transfers {
-    fn start(web: &Arc<Web>, kind: Kind) -> Self {
+    fn start(web: &Arc<FileServers>, kind: Kind) -> Self {
         let (mut tasks, bytes) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
-        for user in TRANSFERS.iter() {
+        for user in TRANSFER_USERS.iter() {
             tasks.spawn(Arc::clone(web).transfer(kind, user, Arc::clone(&bytes)));
         }
         Self { tasks, bytes }
@@ -155,15 +155,15 @@ impl Transfers {
 
     async fn stop(mut self) -> Result<()> {
         // A task ends only when it fails.
-        if let Some(ended) = self.tasks.try_join_next() {
-            ended??;
+        if let Some(result) = self.tasks.try_join_next() {
+            result??;
         }
         self.tasks.shutdown().await;
         Ok(())
     }
 }
 
-impl Web {
+impl FileServers {
     async fn open(&self, number: usize) -> Result<Http> {
         Http::open(&self.servers[number % self.servers.len()]).await
     }
@@ -171,21 +171,24 @@ impl Web {
     async fn transfer(self: Arc<Self>, kind: Kind, user: u32, bytes: Arc<AtomicU64>) -> Result<()> {
         let mut http = self.open(user as usize).await?;
         let content = vec![0x5a; FILE_BYTES];
-        let done = |count| bytes.fetch_add(count, Ordering::Relaxed);
-        let (mut place, mut number) = (self.upload(&mut http, user, 0, &content).await?, 0);
+        let record_bytes = |count| bytes.fetch_add(count, Ordering::Relaxed);
+        let (mut path, mut number) = (self.upload(&mut http, user, 0, &content).await?, 0);
         loop {
             match kind {
                 Kind::Upload => {
                     number += 1;
                     // Only one of a user's files is kept.
                     let next = self.upload(&mut http, user, number, &content).await?;
-                    let before = std::mem::replace(&mut place, next);
-                    http.ask(&self.head("DELETE", &before, user), &[]).await?;
-                    done(FILE_BYTES as u64);
+                    let previous = std::mem::replace(&mut path, next);
+                    http.request(&self.request_head("DELETE", &previous, user), &[])
+                        .await?;
+                    record_bytes(FILE_BYTES as u64);
                 }
                 Kind::Download => {
-                    let response = http.ask(&self.head("GET", &place, user), &[]).await?;
-                    done(response.body_bytes);
+                    let response = http
+                        .request(&self.request_head("GET", &path, user), &[])
+                        .await?;
+                    record_bytes(response.body_bytes);
                 }
             }
         }
@@ -199,30 +202,32 @@ impl Web {
         number: u32,
         content: &[u8],
     ) -> Result<String> {
-        if !self.has_users {
-            let place = format!("/{user}-{number}");
-            http.ask(&self.head("PUT", &place, user), content).await?;
-            return Ok(place);
+        if !self.requires_login {
+            let path = format!("/{user}-{number}");
+            http.request(&self.request_head("PUT", &path, user), content)
+                .await?;
+            return Ok(path);
         }
-        let place = self.begin(http, user).await?;
-        http.ask(&self.append(&place, user), content).await?;
-        Ok(place)
+        let path = self.create_upload(http, user).await?;
+        http.request(&self.append_head(&path, user), content)
+            .await?;
+        Ok(path)
     }
 
-    async fn begin(&self, http: &mut Http, user: u32) -> Result<String> {
-        let begin = self.head("POST", "/media", user);
+    async fn create_upload(&self, http: &mut Http, user: u32) -> Result<String> {
+        let begin = self.request_head("POST", "/media", user);
         let begin = format!("{begin}\r\nUpload-Length: {FILE_BYTES}");
-        Ok(http.ask(&begin, &[]).await?.location)
+        Ok(http.request(&begin, &[]).await?.location)
     }
 
-    fn append(&self, place: &str, user: u32) -> String {
-        let append = self.head("PATCH", place, user);
+    fn append_head(&self, path: &str, user: u32) -> String {
+        let append = self.request_head("PATCH", path, user);
         format!("{append}\r\nUpload-Offset: 0\r\nContent-Type: application/offset+octet-stream")
     }
 
-    fn head(&self, method: &str, place: &str, user: u32) -> String {
-        let head = format!("{method} {place} HTTP/1.1");
-        if !self.has_users {
+    fn request_head(&self, method: &str, path: &str, user: u32) -> String {
+        let head = format!("{method} {path} HTTP/1.1");
+        if !self.requires_login {
             return head;
         }
         let key = STANDARD.encode(users::key(user));
@@ -232,12 +237,13 @@ impl Web {
 
     async fn upload_slowly(self: Arc<Self>, number: usize) -> Result<()> {
         let mut http = self.open(number).await?;
-        let user = TRANSFERS.first + number as u32 % TRANSFERS.count;
-        let place = self.begin(&mut http, user).await?;
-        http.begin(&self.append(&place, user), FILE_BYTES).await?;
+        let user = TRANSFER_USERS.first + number as u32 % TRANSFER_USERS.count;
+        let path = self.create_upload(&mut http, user).await?;
+        http.begin_request(&self.append_head(&path, user), FILE_BYTES)
+            .await?;
         loop {
-            http.write(&[0x5a; SLOW_BYTES]).await?;
-            sleep(SLOW_PAUSE).await;
+            http.write(&[0x5a; SLOW_CHUNK_BYTES]).await?;
+            sleep(SLOW_CHUNK_INTERVAL).await;
         }
     }
 }

@@ -20,31 +20,31 @@ const BODY_BYTES: usize = 256;
 /// Messages that each group has in flight at saturation: about 5,000 deliveries, whatever the size.
 const WINDOW: usize = 5;
 /// Deliveries a second of all groups together, far from saturation.
-const PER_SECOND: f64 = 1_000.0;
+const DELIVERIES_PER_SECOND: f64 = 1_000.0;
 /// Messages a second in the busy group, each to 999 people.
 const BUSY_PER_SECOND: f64 = 2.0;
 /// The first users of the groups.
-const FIRST: u32 = 10_000;
+const FIRST_USER: u32 = 10_000;
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
     let mut measured = 0;
-    let mut next = || {
+    let mut next_members = || {
         measured += 1;
-        Users::new(FIRST + measured * MEMBERS, MEMBERS)
+        Users::new(FIRST_USER + measured * MEMBERS, MEMBERS)
     };
     let mut run = Run::default();
 
-    let alone = Groups {
+    let individual = Groups {
         is_shared: false,
-        ..groups(next(), SIZES[0], Pace::Window(WINDOW * 9))
+        ..group_load(next_members(), SIZES[0], Pace::Window(WINDOW * 9))
     };
-    let (one_to_one, _) = measure(&roost, alone, 1, plan).await?;
+    let (one_to_one, _) = measure(&roost, individual, 1, plan).await?;
     let deliveries = "deliveries per server CPU-second";
     run.add(format!("one to one: {deliveries}"), "1/CPU-s", one_to_one);
     for size in SIZES {
         let others = size - 1;
-        let busy = groups(next(), size, Pace::Window(WINDOW));
+        let busy = group_load(next_members(), size, Pace::Window(WINDOW));
         let (per_cpu, _) = measure(&roost, busy, others, plan).await?;
         run.add(
             format!("groups of {size}: {deliveries}"),
@@ -56,44 +56,47 @@ pub(super) async fn run(plan: &Plan) -> Result<Run> {
             "times",
             per_cpu / one_to_one,
         );
-        let rate = PER_SECOND / f64::from(others);
-        let calm = groups(next(), size, Pace::PerSecond(rate));
-        let (_, outcome) = measure(&roost, calm, others, plan).await?;
+        let rate = DELIVERIES_PER_SECOND / f64::from(others);
+        let paced = group_load(next_members(), size, Pace::PerSecond(rate));
+        let (_, outcome) = measure(&roost, paced, others, plan).await?;
         run.add(
             format!("groups of {size}: accepted to last member p99"),
             "ms",
             outcome.last_member.quantile_ms(0.99),
         );
     }
-    run.extend("", beside_busy_group(&roost, next(), plan).await?);
+    run.extend(
+        "",
+        measure_with_busy_group(&roost, next_members(), plan).await?,
+    );
     roost.stop().await?;
     Ok(run)
 }
 
 /// The latency of other people's messages, first alone, and then beside a busy group of these members.
-async fn beside_busy_group(roost: &Roost, members: Users, plan: &Plan) -> Result<Run> {
-    roost.add(fairness::SENDERS).await?;
-    roost.add(fairness::RECEIVERS).await?;
-    roost.add(members).await?;
-    let alone = fairness::measure(roost, 0, plan).await?;
-    progress::show("K", "a large group becomes busy");
-    let busy = Load::Groups(groups(
+async fn measure_with_busy_group(roost: &Roost, members: Users, plan: &Plan) -> Result<Run> {
+    roost.add_users(fairness::SENDERS).await?;
+    roost.add_users(fairness::RECEIVERS).await?;
+    roost.add_users(members).await?;
+    let quiet = fairness::measure(roost, 0, plan).await?;
+    progress::log("K", "a large group becomes busy");
+    let busy = Load::Groups(group_load(
         members,
         members.count,
         Pace::PerSecond(BUSY_PER_SECOND),
     ));
     let mut busy = Fleet::start(&roost.target(), busy, 1).await?;
-    busy.order(Order::Go).await?;
-    let beside = fairness::measure(roost, 1, plan).await?;
+    busy.broadcast(Order::Go).await?;
+    let loaded = fairness::measure(roost, 1, plan).await?;
     busy.stop().await?;
-    let [alone_ms, beside_ms] = [alone, beside].map(|one| one.delivered.quantile_ms(0.99));
+    let [quiet_ms, loaded_ms] = [quiet, loaded].map(|outcome| outcome.delivered.quantile_ms(0.99));
     let mut run = Run::default();
-    run.add("others' delivered p99", "ms", alone_ms);
-    run.add("others' delivered p99 beside a busy group", "ms", beside_ms);
+    run.add("others' delivered p99", "ms", quiet_ms);
+    run.add("others' delivered p99 beside a busy group", "ms", loaded_ms);
     Ok(run)
 }
 
-fn groups(members: Users, size: u32, pace: Pace) -> Groups {
+fn group_load(members: Users, size: u32, pace: Pace) -> Groups {
     Groups {
         members,
         size,
@@ -110,11 +113,11 @@ async fn measure(
     others: u32,
     plan: &Plan,
 ) -> Result<(f64, Outcome)> {
-    roost.add(groups.members).await?;
+    roost.add_users(groups.members).await?;
     let target = roost.target();
     let window = Window::open("K", &target, Load::Groups(groups), plan).await?;
-    let counted = window.measure().await?;
-    let messages = counted.run.get("per server CPU-second");
+    let result = window.measure().await?;
+    let messages = result.run.get("per server CPU-second");
     let messages = messages.context("a window has this figure")?;
-    Ok((messages * f64::from(others), counted.outcome))
+    Ok((messages * f64::from(others), result.outcome))
 }

@@ -15,11 +15,11 @@ use crate::target::Target;
 use crate::users::Users;
 
 /// Lets the servers finish work that is left from before.
-const REST: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
-    roost.add(users(plan)).await?;
+    roost.add_users(users(plan)).await?;
     let run = measure(&roost.target(), plan).await?;
     roost.stop().await?;
     Ok(run)
@@ -37,29 +37,29 @@ pub(crate) fn users(plan: &Plan) -> Users {
 pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let (users, pids) = (users(plan), &target.pids);
     let sessions = users.count;
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(SETTLE_TIME).await;
     let before = usage(pids)?;
     let start = Instant::now();
     let mut fleet = Fleet::start(target, Load::Idle(users), plan.processes).await?;
     let opened = start.elapsed();
     let open = usage(pids)?;
-    progress::show(
+    progress::log(
         "C",
         &format!("{sessions} sessions are open after {opened:.1?}"),
     );
-    fleet.order(Order::Go).await?;
-    fleet.run_for(REST, |_, _| ()).await?;
-    let rested = usage(pids)?;
-    fleet.run_for(plan.measured(), |_, _| ()).await?;
+    fleet.broadcast(Order::Go).await?;
+    fleet.run_for(SETTLE_TIME, |_, _| ()).await?;
+    let settled = usage(pids)?;
+    fleet.run_for(plan.measure_duration(), |_, _| ()).await?;
     let after = usage(pids)?;
     fleet.stop().await?;
 
     let count = f64::from(sessions);
-    let grown = after.memory_bytes.saturating_sub(before.memory_bytes);
+    let growth = after.memory_bytes.saturating_sub(before.memory_bytes);
     let login = open.cpu - before.cpu;
-    let idle = after.cpu - rested.cpu;
+    let idle = after.cpu - settled.cpu;
     let mut run = Run::default();
-    run.add("memory of a session", "bytes", grown as f64 / count);
+    run.add("memory of a session", "bytes", growth as f64 / count);
     run.add(
         "processor of a login",
         "ms",
@@ -73,7 +73,7 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     run.add(
         "processor while idle, all nodes",
         "cores",
-        idle.as_secs_f64() / plan.measured().as_secs_f64(),
+        idle.as_secs_f64() / plan.measure_duration().as_secs_f64(),
     );
     run.add("sessions", "sessions", count);
     Ok(run)

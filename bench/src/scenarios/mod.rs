@@ -17,25 +17,25 @@ mod scaling;
 use anyhow::Result;
 
 use crate::measurements::Run;
-use crate::plan::{Plan, Row};
+use crate::plan::{Plan, Scenario};
 
 /// Measures a row once.
 ///
 /// # Errors
 /// When the cluster or a generator fails. Then the row has no figures.
-pub(crate) async fn run(row: Row, plan: &Plan) -> Result<Run> {
-    match row {
-        Row::A => offline_accept::run(plan).await,
-        Row::B => online_delivery::run(plan).await,
-        Row::C => idle_sessions::run(plan).await,
-        Row::D => reconnect_storm::run(plan).await,
-        Row::E => failover::run(plan).await,
-        Row::F => scaling::run(plan).await,
-        Row::G => cold_restart::run(plan).await,
-        Row::H => idle_cluster::run(plan).await,
-        Row::I => fairness::run(plan).await,
-        Row::J => scale_out::run(plan).await,
-        Row::K => groups::run(plan).await,
-        Row::L => files::run(plan).await,
+pub(crate) async fn run(scenario: Scenario, plan: &Plan) -> Result<Run> {
+    match scenario {
+        Scenario::A => offline_accept::run(plan).await,
+        Scenario::B => online_delivery::run(plan).await,
+        Scenario::C => idle_sessions::run(plan).await,
+        Scenario::D => reconnect_storm::run(plan).await,
+        Scenario::E => failover::run(plan).await,
+        Scenario::F => scaling::run(plan).await,
+        Scenario::G => cold_restart::run(plan).await,
+        Scenario::H => idle_cluster::run(plan).await,
+        Scenario::I => fairness::run(plan).await,
+        Scenario::J => scale_out::run(plan).await,
+        Scenario::K => groups::run(plan).await,
+        Scenario::L => files::run(plan).await,
     }
 }

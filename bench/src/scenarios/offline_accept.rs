@@ -3,21 +3,21 @@
 use anyhow::Result;
 
 use super::cost;
-use crate::load::{Choice, Load, Pace, Sends};
+use crate::load::{Load, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
 use crate::roost::Roost;
-use crate::users::{SENDERS_FROM, Users};
+use crate::users::{FIRST_SENDER, Users};
 
-const SENDERS: Users = Users::new(SENDERS_FROM, 50);
+const SENDERS: Users = Users::new(FIRST_SENDER, 50);
 pub(crate) const RECIPIENTS: Users = Users::new(0, 20_000);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
-    progress::show("A", &format!("adding {} accounts", RECIPIENTS.count));
-    roost.add(SENDERS).await?;
-    roost.add(RECIPIENTS).await?;
+    progress::log("A", &format!("adding {} accounts", RECIPIENTS.count));
+    roost.add_users(SENDERS).await?;
+    roost.add_users(RECIPIENTS).await?;
     let (mut run, _) = cost::measure("A", &roost, load(RECIPIENTS, plan), plan).await?;
     run.add("under way, a sender", "messages", plan.window as f64);
     roost.stop().await?;
@@ -29,7 +29,7 @@ pub(crate) fn load(recipients: Users, plan: &Plan) -> Load {
     Load::Sends(Sends {
         senders: SENDERS,
         recipients,
-        choice: Choice::Any,
+        choice: RecipientChoice::Any,
         body_bytes: plan.body_bytes,
         pace: Pace::Window(plan.window),
         messages: None,

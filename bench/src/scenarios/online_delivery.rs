@@ -10,19 +10,19 @@ use crate::load::{Load, Pace, Pairs};
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::roost::Roost;
-use crate::users::{SENDERS_FROM, Users};
+use crate::users::{FIRST_SENDER, Users};
 
 const PAIRS: u32 = 50;
 const BODY_BYTES: usize = 256;
-const PER_SECOND: f64 = 1000.0;
+const MESSAGES_PER_SECOND: f64 = 1000.0;
 /// The users of both loads.
-pub(crate) const SENDERS: Users = Users::new(SENDERS_FROM, 2 * PAIRS);
+pub(crate) const SENDERS: Users = Users::new(FIRST_SENDER, 2 * PAIRS);
 pub(crate) const RECEIVERS: Users = Users::new(0, 2 * PAIRS);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
-    roost.add(SENDERS).await?;
-    roost.add(RECEIVERS).await?;
+    roost.add_users(SENDERS).await?;
+    roost.add_users(RECEIVERS).await?;
     let mut run = Run::default();
     for (prefix, load) in loads(plan) {
         let (measured, _) = cost::measure("B", &roost, load, plan).await?;
@@ -46,6 +46,6 @@ pub(crate) fn loads(plan: &Plan) -> [(&'static str, Load); 2] {
     };
     [
         ("", pairs(0, Pace::Window(plan.window))),
-        ("1,000/s: ", pairs(1, Pace::PerSecond(PER_SECOND))),
+        ("1,000/s: ", pairs(1, Pace::PerSecond(MESSAGES_PER_SECOND))),
     ]
 }

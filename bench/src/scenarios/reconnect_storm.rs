@@ -8,29 +8,29 @@ use anyhow::Result;
 
 use super::idle_sessions;
 use crate::generators::Fleet;
-use crate::load::{Choice, Load, Order, Pace, Sends};
+use crate::load::{Load, Order, Pace, RecipientChoice, Sends};
 use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::procfs::{mib, usage};
 use crate::progress;
 use crate::roost::Roost;
 use crate::target::Target;
-use crate::users::{SENDERS_FROM, Users};
+use crate::users::{FIRST_SENDER, Users};
 
-const SENDERS: Users = Users::new(SENDERS_FROM, 10);
+const SENDERS: Users = Users::new(FIRST_SENDER, 10);
 /// Messages that wait for each user.
-const MESSAGES: u64 = 10;
+const MESSAGES_PER_USER: u64 = 10;
 const BODY_BYTES: usize = 256;
-const LIMIT: Duration = Duration::from_secs(120);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two samples of the memory.
-const LOOK: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Lets the servers finish work that is left from filling the queues.
-const REST: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let roost = Roost::start(plan, plan.shards).await?;
-    roost.add(SENDERS).await?;
-    roost.add(idle_sessions::users(plan)).await?;
+    roost.add_users(SENDERS).await?;
+    roost.add_users(idle_sessions::users(plan)).await?;
     let run = measure(&roost.target(), plan).await?;
     roost.stop().await?;
     Ok(run)
@@ -45,31 +45,41 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     let fill = Load::Sends(Sends {
         senders: SENDERS,
         recipients: users,
-        choice: Choice::InTurn,
+        choice: RecipientChoice::InTurn,
         body_bytes: BODY_BYTES,
         pace: Pace::Window(plan.window),
-        messages: Some(MESSAGES * u64::from(users.count)),
+        messages: Some(MESSAGES_PER_USER * u64::from(users.count)),
     });
-    Fleet::complete(target, fill, LIMIT, |time, done| say(time, done, "waiting")).await?;
-    tokio::time::sleep(REST).await;
+    Fleet::run_to_completion(target, fill, LOAD_TIMEOUT, |time, done| {
+        log_progress(time, done, "waiting")
+    })
+    .await?;
+    tokio::time::sleep(SETTLE_TIME).await;
 
-    let mut fleet = Fleet::start(target, Load::Storm(users, MESSAGES), plan.processes).await?;
+    let mut fleet = Fleet::start(
+        target,
+        Load::Storm(users, MESSAGES_PER_USER),
+        plan.processes,
+    )
+    .await?;
     let before = usage(pids)?;
-    let peak = Peak::watch(pids.clone());
+    let peak = PeakMemory::watch(pids.clone());
     let start = Instant::now();
-    fleet.order(Order::Go).await?;
+    fleet.broadcast(Order::Go).await?;
     fleet
-        .finished(LIMIT, |time, done| say(time, done, "delivered"))
+        .wait_finished(LOAD_TIMEOUT, |time, done| {
+            log_progress(time, done, "delivered")
+        })
         .await?;
-    let took = start.elapsed();
+    let elapsed = start.elapsed();
     let after = usage(pids)?;
     let peak_bytes = peak.bytes();
     let total = fleet.stop().await?;
 
-    let messages = MESSAGES as f64 * f64::from(users.count);
+    let messages = MESSAGES_PER_USER as f64 * f64::from(users.count);
     let cpu = (after.cpu - before.cpu).as_secs_f64();
     let mut run = Run::default();
-    run.add("all delivered and acknowledged", "s", took.as_secs_f64());
+    run.add("all delivered and acknowledged", "s", elapsed.as_secs_f64());
     run.add(
         "memory grown",
         "MiB",
@@ -82,24 +92,27 @@ pub(crate) async fn measure(target: &Target, plan: &Plan) -> Result<Run> {
     Ok(run)
 }
 
-fn say(time: Duration, done: u64, what: &str) {
-    progress::show("D", &format!("{:3.0} s: {done} {what}", time.as_secs_f64()));
+fn log_progress(time: Duration, done: u64, status: &str) {
+    progress::log(
+        "D",
+        &format!("{:3.0} s: {done} {status}", time.as_secs_f64()),
+    );
 }
 
 /// The most memory that some processes used together, as far as the samples show.
-struct Peak {
+struct PeakMemory {
     bytes: Arc<AtomicU64>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Peak {
+impl PeakMemory {
     fn watch(pids: Vec<u32>) -> Self {
         let bytes = Arc::new(AtomicU64::new(0));
-        let seen = Arc::clone(&bytes);
+        let peak = Arc::clone(&bytes);
         let task = tokio::spawn(async move {
-            let mut tick = tokio::time::interval(LOOK);
+            let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
             while let Ok(usage) = usage(&pids) {
-                seen.fetch_max(usage.memory_bytes, Ordering::Relaxed);
+                peak.fetch_max(usage.memory_bytes, Ordering::Relaxed);
                 tick.tick().await;
             }
         });
@@ -111,7 +124,7 @@ impl Peak {
     }
 }
 
-impl Drop for Peak {
+impl Drop for PeakMemory {
     fn drop(&mut self) {
         self.task.abort();
     }

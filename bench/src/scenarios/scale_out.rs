@@ -14,49 +14,49 @@ use crate::measurements::Run;
 use crate::plan::Plan;
 use crate::progress;
 use crate::roost::{NODES, Roost};
-use crate::users::{SENDERS_FROM, Users};
+use crate::users::{FIRST_SENDER, Users};
 use crate::window::Window;
 
-const NODES_AT_THE_END: u16 = 2 * NODES;
+const FINAL_NODES: u16 = 2 * NODES;
 const PAIRS: u32 = 50;
 /// Far from saturation, where a user notices each delay.
-const PER_SECOND: f64 = 200.0;
+const MESSAGES_PER_SECOND: f64 = 200.0;
 const BODY_BYTES: usize = 256;
-const SETTLED_LIMIT: Duration = Duration::from_secs(1_800);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// The metric that counts the bytes of replicas that a node received.
-const RECEIVED: &str = "roost_raft_received_snapshot_bytes_total";
+const RECEIVED_BYTES_METRIC: &str = "roost_raft_received_snapshot_bytes_total";
 
 pub(super) async fn run(plan: &Plan) -> Result<Run> {
     let gib = if plan.quick { 1 } else { 5 };
-    let mut roost = Roost::start_to_grow(plan, plan.shards, NODES_AT_THE_END).await?;
+    let mut roost = Roost::start_with_spare_nodes(plan, plan.shards, FINAL_NODES).await?;
     for users in [cold_restart::SENDERS, cold_restart::RECIPIENTS] {
-        roost.add(users).await?;
+        roost.add_users(users).await?;
     }
     for phase in 0..3 {
         let (senders, receivers) = pairs(phase);
-        roost.add(senders).await?;
-        roost.add(receivers).await?;
+        roost.add_users(senders).await?;
+        roost.add_users(receivers).await?;
     }
     cold_restart::fill(&roost, gib * GIB).await?;
-    let before_ms = p99_ms(&roost, 0, plan).await?;
+    let before_ms = measure_p99_ms(&roost, 0, plan).await?;
 
-    progress::show("J", "three nodes join");
+    progress::log("J", "three nodes join");
     let start = Instant::now();
-    for k in NODES + 1..=NODES_AT_THE_END {
+    for k in NODES + 1..=FINAL_NODES {
         roost.cluster.node_mut(k).start()?;
     }
-    let during_ms = p99_ms(&roost, 1, plan).await?;
-    settled(&roost).await?;
-    let took = start.elapsed().as_secs_f64();
-    let received = roost.sum(RECEIVED).await?;
-    let after_ms = p99_ms(&roost, 2, plan).await?;
+    let during_ms = measure_p99_ms(&roost, 1, plan).await?;
+    wait_balanced(&roost).await?;
+    let elapsed = start.elapsed().as_secs_f64();
+    let received = roost.sum_metric(RECEIVED_BYTES_METRIC).await?;
+    let after_ms = measure_p99_ms(&roost, 2, plan).await?;
     roost.stop().await?;
 
     let mut run = Run::default();
     run.add(
         format!("6 nodes in use over {gib} GiB of bodies"),
         "s",
-        took,
+        elapsed,
     );
     run.add("moved", "GiB", received / GIB as f64);
     // Each body has three copies, and half of them move.
@@ -72,19 +72,19 @@ fn pairs(phase: u32) -> (Users, Users) {
     let (senders, receivers) = (cold_restart::SENDERS, cold_restart::RECIPIENTS);
     let first = phase * PAIRS;
     (
-        Users::new(SENDERS_FROM + senders.count + first, PAIRS),
+        Users::new(FIRST_SENDER + senders.count + first, PAIRS),
         Users::new(receivers.count + first, PAIRS),
     )
 }
 
 /// Measures while clients use the first three nodes.
-async fn p99_ms(roost: &Roost, phase: u32, plan: &Plan) -> Result<f64> {
+async fn measure_p99_ms(roost: &Roost, phase: u32, plan: &Plan) -> Result<f64> {
     let (senders, receivers) = pairs(phase);
     let load = Load::Pairs(Pairs {
         senders,
         receivers,
         body_bytes: BODY_BYTES,
-        pace: Pace::PerSecond(PER_SECOND),
+        pace: Pace::PerSecond(MESSAGES_PER_SECOND),
     });
     let mut target = roost.target();
     target.servers.truncate(NODES.into());
@@ -94,7 +94,7 @@ async fn p99_ms(roost: &Roost, phase: u32, plan: &Plan) -> Result<f64> {
 }
 
 /// Waits until all nodes hold equally many replicas, and none is on its way.
-async fn settled(roost: &Roost) -> Result<()> {
+async fn wait_balanced(roost: &Roost) -> Result<()> {
     let admin = Admin::new(roost.admin_urls(), &roost.cluster.admin_token()?)?;
     let start = Instant::now();
     loop {
@@ -102,33 +102,33 @@ async fn settled(roost: &Roost) -> Result<()> {
             .status()
             .await
             .context("the cluster does not answer")?;
-        let replicas = replicas(&status);
+        let replicas = replica_counts(&status);
         let (most, fewest) = (replicas.iter().max(), replicas.iter().min());
-        let even = most
+        let is_balanced = most
             .zip(fewest)
             .is_some_and(|(most, fewest)| most - fewest <= 1);
-        if even && replicas.len() == usize::from(NODES_AT_THE_END) && status.moves.is_empty() {
+        if is_balanced && replicas.len() == usize::from(FINAL_NODES) && status.moves.is_empty() {
             return Ok(());
         }
         let time = start.elapsed();
         ensure!(
-            time < SETTLED_LIMIT,
+            time < REBALANCE_TIMEOUT,
             "the replicas do not become even: {replicas:?}"
         );
-        let what = format!(
+        let message = format!(
             "{:3.0} s: replicas of the nodes {replicas:?}",
             time.as_secs_f64()
         );
-        progress::show("J", &what);
+        progress::log("J", &message);
         sleep(Duration::from_secs(1)).await;
     }
 }
 
 /// How many replicas each node has.
-fn replicas(status: &StatusResponse) -> Vec<usize> {
-    let of = |id: &str| {
+fn replica_counts(status: &StatusResponse) -> Vec<usize> {
+    let count_on = |id: &str| {
         let replicas = status.shards.iter().flat_map(|shard| &shard.replicas);
         replicas.filter(|replica| replica.node == id).count()
     };
-    status.nodes.iter().map(|node| of(&node.id)).collect()
+    status.nodes.iter().map(|node| count_on(&node.id)).collect()
 }

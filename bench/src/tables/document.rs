@@ -18,7 +18,7 @@ impl Block {
 }
 
 /// The marker before a table.
-pub(super) fn begin(name: &str) -> String {
+pub(super) fn begin_marker(name: &str) -> String {
     format!("{BEGIN}{name} -->")
 }
 
@@ -34,9 +34,9 @@ pub(super) fn fill(text: &str, blocks: &[Block]) -> Result<String> {
         let block = blocks.iter().find(|block| block.name == name);
         let block = block.with_context(|| format!("there is no table {name}"))?;
         let end = format!("<!-- table:end {name} -->");
-        let ended = old.split_once(&end);
-        let (_, after) = ended.with_context(|| format!("the table {name} has no end"))?;
-        filled += &format!("{before}{}\n\n{}\n{end}", begin(name), block.table);
+        let split = old.split_once(&end);
+        let (_, after) = split.with_context(|| format!("the table {name} has no end"))?;
+        filled += &format!("{before}{}\n\n{}\n{end}", begin_marker(name), block.table);
         rest = after;
     }
     ensure!(!filled.is_empty(), "the document has no markers for tables");
@@ -50,7 +50,7 @@ mod tests {
     const TEXT: &str = "a\n<!-- table:begin x -->\nold\n<!-- table:end x -->\nb\n";
 
     #[test]
-    fn the_text_between_the_markers_is_replaced() -> Result<()> {
+    fn replaces_text_between_markers() -> Result<()> {
         let blocks = [Block::new("x", "| new |\n".to_owned())];
         let filled = fill(TEXT, &blocks)?;
         assert_eq!(

@@ -19,10 +19,10 @@ const MEASURED: &str = include_str!("../../measured.json");
 /// # Errors
 /// When a file has the wrong format, or the document cannot be written.
 pub(crate) fn write(document: &Path) -> Result<()> {
-    let shown = document.display();
-    let text = fs::read_to_string(document).with_context(|| format!("cannot read {shown}"))?;
+    let path = document.display();
+    let text = fs::read_to_string(document).with_context(|| format!("cannot read {path}"))?;
     let filled = document::fill(&text, &blocks()?)?;
-    fs::write(document, filled).with_context(|| format!("cannot write {shown}"))
+    fs::write(document, filled).with_context(|| format!("cannot write {path}"))
 }
 
 /// Every table, in the order of the document.
@@ -47,7 +47,7 @@ mod tests {
     /// Goal: the document shows what was measured. Method: compute the tables again, and compare them with those between
     /// the markers.
     #[test]
-    fn the_document_has_every_table_as_measured() -> Result<()> {
+    fn document_tables_match_the_measurements() -> Result<()> {
         let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/PERFORMANCE.md");
         let text = fs::read_to_string(document)?;
         let blocks = blocks()?;
@@ -56,7 +56,10 @@ mod tests {
             "the document has other tables: run `cargo xtask bench --table`"
         );
         for Block { name, .. } in blocks {
-            ensure!(text.contains(&document::begin(name)), "{name} is not shown");
+            ensure!(
+                text.contains(&document::begin_marker(name)),
+                "{name} is not shown"
+            );
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
 
-use super::table::{Table, number};
+use super::table::{Table, format_number};
 use crate::measurements::{Measurement, ROOST, find, median};
 
 /// The metric by which systems are compared.
@@ -16,7 +16,7 @@ const GOALS: &str = include_str!("../../goals.toml");
 /// A figure that the document shows.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Shown {
+struct Figure {
     row: String,
     metric: String,
     what: String,
@@ -27,8 +27,8 @@ struct Shown {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
-    figure: Vec<Shown>,
+struct GoalsFile {
+    figure: Vec<Figure>,
 }
 
 fn no_goals() -> [String; 2] {
@@ -36,7 +36,7 @@ fn no_goals() -> [String; 2] {
 }
 
 /// What grows in row F: how the names of its metrics begin and end, and the name of the axis.
-const GROWTH: [(&str, &str, &str); 5] = [
+const GROWTH_AXES: [(&str, &str, &str); 5] = [
     (
         "1000 queues of ",
         " entries",
@@ -53,13 +53,13 @@ const GROWTH: [(&str, &str, &str); 5] = [
 /// # Errors
 /// When `goals.toml` has the wrong format.
 pub(super) fn goals(measured: &[Measurement]) -> Result<String> {
-    let file: File = toml::from_str(GOALS).context("bench/goals.toml")?;
+    let file: GoalsFile = toml::from_str(GOALS).context("bench/goals.toml")?;
     let headings = ["row", "figure", "median", "runs", "first goal", "next goal"];
     let mut table = Table::new(&headings);
     for figure in file.figure {
         let found = find(measured, &figure.row, ROOST, &figure.metric);
-        let median = found.map_or_else(|| "not measured".to_owned(), value);
-        let runs = found.map(runs).unwrap_or_default();
+        let median = found.map_or_else(|| "not measured".to_owned(), format_value);
+        let runs = found.map(format_runs).unwrap_or_default();
         let [first, next] = figure.goals;
         table.row(&figure.row, [figure.what, median, runs, first, next]);
     }
@@ -75,18 +75,18 @@ pub(super) fn growth(measured: &[Measurement]) -> String {
         "lowest as a share of highest",
     ];
     let mut table = Table::new(&headings);
-    for (steps, axis) in grown(measured) {
+    for (steps, axis) in growth_series(measured) {
         let names: Vec<&str> = steps.iter().map(|(name, _)| *name).collect();
         let rates: Vec<f64> = steps.iter().map(|(_, rate)| *rate).collect();
-        let most = rates.iter().copied().fold(0.0, f64::max);
-        let least = rates.iter().copied().fold(most, f64::min);
-        let join = |words: Vec<String>| words.join(", ");
+        let max = rates.iter().copied().fold(0.0, f64::max);
+        let min = rates.iter().copied().fold(max, f64::min);
+        let join = |values: Vec<String>| values.join(", ");
         table.row(
             axis,
             [
                 join(names.iter().map(|name| (*name).to_owned()).collect()),
-                join(rates.iter().copied().map(number).collect()),
-                format!("{:.0}%", 100.0 * least / most),
+                join(rates.iter().copied().map(format_number).collect()),
+                format!("{:.0}%", 100.0 * min / max),
             ],
         );
     }
@@ -95,7 +95,7 @@ pub(super) fn growth(measured: &[Measurement]) -> String {
 
 /// The same as plots.
 pub(super) fn growth_plots(measured: &[Measurement]) -> String {
-    let plots = grown(measured).into_iter().map(|(steps, axis)| {
+    let plots = growth_series(measured).into_iter().map(|(steps, axis)| {
         let title = format!("Messages per server CPU-second, by {axis}");
         plot(&title, &steps, "xychart-beta")
     });
@@ -103,20 +103,20 @@ pub(super) fn growth_plots(measured: &[Measurement]) -> String {
 }
 
 /// The steps of each kind of growth, in the order in which they were measured.
-fn grown(measured: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static str)> {
-    let of_row = |one: &&Measurement| one.row == "F" && one.system == ROOST;
-    let steps = |begin: &str, end: &str| {
-        let figures = measured.iter().filter(of_row);
-        let steps = figures.filter_map(|one| {
-            let step = one.metric.strip_prefix(begin)?.strip_suffix(end)?;
+fn growth_series(measured: &[Measurement]) -> Vec<(Vec<(&str, f64)>, &'static str)> {
+    let is_scaling = |result: &&Measurement| result.row == "F" && result.system == ROOST;
+    let steps = |prefix: &str, suffix: &str| {
+        let figures = measured.iter().filter(is_scaling);
+        let steps = figures.filter_map(|result| {
+            let step = result.metric.strip_prefix(prefix)?.strip_suffix(suffix)?;
             let is_number = step.chars().all(|c| c.is_ascii_digit());
-            is_number.then_some((step, one.value))
+            is_number.then_some((step, result.value))
         });
         steps.collect::<Vec<_>>()
     };
-    let all = GROWTH
+    let all = GROWTH_AXES
         .into_iter()
-        .map(|(begin, end, axis)| (steps(begin, end), axis));
+        .map(|(prefix, suffix, axis)| (steps(prefix, suffix), axis));
     all.filter(|(steps, _)| !steps.is_empty()).collect()
 }
 
@@ -134,19 +134,21 @@ pub(super) fn systems(measured: &[Measurement]) -> String {
         "D: all delivered",
     ];
     let mut table = Table::new(&headings);
-    for system in names(measured) {
-        let of = |row: &str, metric: &str| find(measured, row, system, metric);
-        let cell = |row: &str, metric: &str| of(row, metric).map_or("-".to_owned(), value);
-        let rate = |row: &str| {
-            let found = of(row, RATE);
-            found.map_or("-".to_owned(), |one| {
-                format!("{} ({})", number(one.value), runs(one))
+    for system in system_names(measured) {
+        let lookup = |scenario: &str, metric: &str| find(measured, scenario, system, metric);
+        let cell = |scenario: &str, metric: &str| {
+            lookup(scenario, metric).map_or("-".to_owned(), format_value)
+        };
+        let rate = |scenario: &str| {
+            let found = lookup(scenario, RATE);
+            found.map_or("-".to_owned(), |result| {
+                format!("{} ({})", format_number(result.value), format_runs(result))
             })
         };
-        let ratio = |row: &str| {
-            let both = of(row, RATE).zip(find(measured, row, ROOST, RATE));
-            both.map_or("-".to_owned(), |(it, roost)| {
-                format!("{:.2}", median_ratio(&it.runs, &roost.runs))
+        let ratio = |scenario: &str| {
+            let both = lookup(scenario, RATE).zip(find(measured, scenario, ROOST, RATE));
+            both.map_or("-".to_owned(), |(other, roost)| {
+                format!("{:.2}", median_ratio(&other.runs, &roost.runs))
             })
         };
         let syncs = match system {
@@ -173,27 +175,34 @@ pub(super) fn systems(measured: &[Measurement]) -> String {
 
 /// The same as plots, of rows A and B.
 pub(super) fn systems_plots(measured: &[Measurement]) -> String {
-    let plots = ["A", "B"].into_iter().filter_map(|row| {
-        let rate = |system| Some((system, find(measured, row, system, RATE)?.value));
-        let rates: Vec<(&str, f64)> = names(measured).into_iter().filter_map(rate).collect();
-        let title = format!("Row {row}: messages per server CPU-second");
+    let plots = ["A", "B"].into_iter().filter_map(|scenario| {
+        let rate = |system| Some((system, find(measured, scenario, system, RATE)?.value));
+        let rates: Vec<(&str, f64)> = system_names(measured)
+            .into_iter()
+            .filter_map(rate)
+            .collect();
+        let title = format!("Row {scenario}: messages per server CPU-second");
         (rates.len() > 1).then(|| plot(&title, &rates, "xychart-beta horizontal"))
     });
     plots.collect::<Vec<_>>().join("\n")
 }
 
 /// The median of the ratios of runs that were made in turn.
-fn median_ratio(runs: &[f64], of: &[f64]) -> f64 {
-    let ratios: Vec<f64> = runs.iter().zip(of).map(|(it, of)| it / of).collect();
+fn median_ratio(runs: &[f64], reference: &[f64]) -> f64 {
+    let ratios: Vec<f64> = runs
+        .iter()
+        .zip(reference)
+        .map(|(other, reference)| other / reference)
+        .collect();
     median(&ratios)
 }
 
 /// Roost first, then the other systems in the order of the file.
-fn names(measured: &[Measurement]) -> Vec<&str> {
+fn system_names(measured: &[Measurement]) -> Vec<&str> {
     let mut names = vec![ROOST];
-    for one in measured {
-        if !names.contains(&one.system.as_str()) {
-            names.push(&one.system);
+    for result in measured {
+        if !names.contains(&result.system.as_str()) {
+            names.push(&result.system);
         }
     }
     names
@@ -209,48 +218,48 @@ fn plot(title: &str, steps: &[(&str, f64)], kind: &str) -> String {
         .iter()
         .map(|(_, value)| format!("{value:.0}"))
         .collect();
-    let most = steps.iter().map(|(_, value)| *value).fold(0.0, f64::max);
+    let max = steps.iter().map(|(_, value)| *value).fold(0.0, f64::max);
     let mut plot = String::new();
     let _ = writeln!(
         plot,
         "```mermaid\n{kind}\n    title \"{title}\"\n    x-axis [{}]\n    y-axis 0 --> {:.0}\n    bar [{}]\n```",
         names.join(", "),
-        most * 1.1,
+        max * 1.1,
         values.join(", ")
     );
     plot
 }
 
-fn value(one: &Measurement) -> String {
-    let unit = match one.unit.as_str() {
+fn format_value(result: &Measurement) -> String {
+    let unit = match result.unit.as_str() {
         // The heading or the row names this unit.
         "msg/CPU-s" | "messages" | "per message" => "",
         unit => unit,
     };
-    format!("{} {unit}", number(one.value))
+    format!("{} {unit}", format_number(result.value))
         .trim_end()
         .to_owned()
 }
 
-fn runs(one: &Measurement) -> String {
-    let runs: Vec<String> = one.runs.iter().copied().map(number).collect();
+fn format_runs(result: &Measurement) -> String {
+    let runs: Vec<String> = result.runs.iter().copied().map(format_number).collect();
     runs.join(", ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measurements::{Run, summarise};
+    use crate::measurements::{Run, summarize};
 
     /// A measurement of one run.
-    fn measurement(row: &str, system: &str, metric: &str, value: f64) -> Measurement {
+    fn measurement(scenario: &str, system: &str, metric: &str, value: f64) -> Measurement {
         let mut run = Run::default();
         run.add(metric, "", value);
-        summarise(row, system, &[run]).remove(0)
+        summarize(scenario, system, &[run]).remove(0)
     }
 
     #[test]
-    fn systems_are_compared_with_this_one() {
+    fn compares_systems_with_roost() {
         let all = [
             measurement("A", "other", RATE, 2_500.0),
             measurement("A", ROOST, RATE, 5_000.0),
@@ -269,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_says_how_flat_it_is() {
+    fn growth_table_shows_lowest_to_highest_ratio() {
         let all = [
             measurement("F", ROOST, "8 shards", 100.0),
             measurement("F", ROOST, "128 shards", 90.0),

@@ -15,8 +15,8 @@ impl Table {
     }
 
     /// Adds a row: its name, and a cell for each further column.
-    pub(super) fn row(&mut self, what: &str, cells: impl IntoIterator<Item = String>) {
-        let row: Vec<String> = std::iter::once(what.to_owned()).chain(cells).collect();
+    pub(super) fn row(&mut self, name: &str, cells: impl IntoIterator<Item = String>) {
+        let row: Vec<String> = std::iter::once(name.to_owned()).chain(cells).collect();
         self.line(&row);
     }
 
@@ -33,17 +33,17 @@ impl Table {
 }
 
 /// Three significant digits or more, with commas between thousands.
-pub(super) fn number(value: f64) -> String {
+pub(super) fn format_number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
-        ..0.01 => trimmed(format!("{value:.4}")),
-        ..10.0 => trimmed(format!("{value:.2}")),
-        ..100.0 => trimmed(format!("{value:.1}")),
+        ..0.01 => trim_zeros(format!("{value:.4}")),
+        ..10.0 => trim_zeros(format!("{value:.2}")),
+        ..100.0 => trim_zeros(format!("{value:.1}")),
         _ => with_commas(&format!("{value:.0}")),
     }
 }
 
-fn trimmed(digits: String) -> String {
+fn trim_zeros(digits: String) -> String {
     digits
         .trim_end_matches('0')
         .trim_end_matches('.')
@@ -52,8 +52,8 @@ fn trimmed(digits: String) -> String {
 
 fn with_commas(digits: &str) -> String {
     let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -66,8 +66,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_short_and_exact_enough() {
-        let shown = [
+    fn formats_numbers_compactly() {
+        let formatted = [
             0.0,
             0.0003,
             0.5,
@@ -78,9 +78,9 @@ mod tests {
             1234.0,
             1_234_567.0,
         ]
-        .map(number);
+        .map(format_number);
         assert_eq!(
-            shown,
+            formatted,
             [
                 "0",
                 "0.0003",
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_markdown() {
+    fn renders_markdown_table() {
         let mut table = Table::new(&["", "b"]);
         table.row("x", ["1".to_owned()]);
         assert_eq!(table.finish(), "|  | b |\n| --- | --- |\n| x | 1 |\n");

@@ -3,12 +3,12 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::connection::{Connection, News, UnderWay};
+use super::connection::{Connection, InFlight, ServerEvent};
 
 const HEADER: &[u8] = b"AMQP\0\0\x09\x01";
 const FRAME_END: u8 = 0xce;
 /// Bytes of type, channel, size and end.
-const FRAME_AROUND: usize = 8;
+const FRAME_OVERHEAD_BYTES: usize = 8;
 const METHOD: u8 = 1;
 const CONTENT_HEADER: u8 = 2;
 const CONTENT_BODY: u8 = 3;
@@ -44,7 +44,7 @@ const CONFIRM_OK: Method = (85, 11);
 /// One connection with one channel, on which RabbitMQ confirms messages.
 pub(crate) struct Amqp {
     connection: Connection,
-    under_way: UnderWay,
+    in_flight: InFlight,
 }
 
 impl Amqp {
@@ -52,81 +52,90 @@ impl Amqp {
     pub(crate) async fn open(server: &str) -> Result<Self> {
         let mut amqp = Self {
             connection: Connection::open(server).await?,
-            under_way: UnderWay::default(),
+            in_flight: InFlight::default(),
         };
         amqp.connection.output.extend_from_slice(HEADER);
         amqp.expect(START).await?;
         let login = [
-            &long(b"")[..],
-            &short("PLAIN"),
-            &long(b"\0guest\0guest"),
-            &short("en_US"),
+            &long_string(b"")[..],
+            &short_string("PLAIN"),
+            &long_string(b"\0guest\0guest"),
+            &short_string("en_US"),
         ];
-        amqp.call(CONNECTION, START_OK, &login);
+        amqp.write_method(CONNECTION, START_OK, &login);
         let tune = amqp.expect(TUNE).await?;
         // Accept the limits of channels and frame size that the server offers; no heartbeats.
         let limits = tune.get(..6).context("limits that are too short")?;
-        amqp.call(CONNECTION, TUNE_OK, &[limits, &[0, 0]]);
-        amqp.call(CONNECTION, OPEN, &[&short("/"), &[0, 0]]);
+        amqp.write_method(CONNECTION, TUNE_OK, &[limits, &[0, 0]]);
+        amqp.write_method(CONNECTION, OPEN, &[&short_string("/"), &[0, 0]]);
         amqp.expect(OPEN_OK).await?;
-        amqp.call(CHANNEL, CHANNEL_OPEN, &[&[0]]);
+        amqp.write_method(CHANNEL, CHANNEL_OPEN, &[&[0]]);
         amqp.expect(CHANNEL_OPEN_OK).await?;
-        amqp.call(CHANNEL, CONFIRM, &[&[0]]);
+        amqp.write_method(CHANNEL, CONFIRM, &[&[0]]);
         amqp.expect(CONFIRM_OK).await?;
         Ok(amqp)
     }
 
     /// Declares a queue that a majority of the nodes has on disk.
     pub(crate) async fn declare_quorum_queue(&mut self, number: u32) -> Result<()> {
-        let kind = [&short("x-queue-type")[..], b"S", &long(b"quorum")].concat();
-        let name = short(&queue(number));
-        self.call(
+        let kind = [
+            &short_string("x-queue-type")[..],
+            b"S",
+            &long_string(b"quorum"),
+        ]
+        .concat();
+        let name = short_string(&queue_name(number));
+        self.write_method(
             CHANNEL,
             DECLARE,
-            &[&[0, 0], &name, &[DURABLE], &long(&kind)],
+            &[&[0, 0], &name, &[DURABLE], &long_string(&kind)],
         );
         self.expect(DECLARE_OK).await.map(drop)
     }
 
     pub(super) fn publish(&mut self, slot: usize, to: u32, body: &[u8]) {
-        self.under_way.sent(slot);
-        let address = [&[0, 0, 0], &short(&queue(to))[..], &[MANDATORY]];
-        self.call(CHANNEL, PUBLISH, &address);
+        self.in_flight.record_sent(slot);
+        let address = [&[0, 0, 0], &short_string(&queue_name(to))[..], &[MANDATORY]];
+        self.write_method(CHANNEL, PUBLISH, &address);
         let mut header = Vec::with_capacity(15);
         header.put_u16(BASIC);
         header.put_u16(0);
         header.put_u64(body.len() as u64);
         header.put_u16(HAS_DELIVERY_MODE);
         header.put_u8(PERSISTENT);
-        self.put(CONTENT_HEADER, CHANNEL, &[&header]);
-        self.put(CONTENT_BODY, CHANNEL, &[body]);
+        self.write_frame(CONTENT_HEADER, CHANNEL, &[&header]);
+        self.write_frame(CONTENT_BODY, CHANNEL, &[body]);
     }
 
-    pub(super) async fn next(&mut self) -> Result<News> {
+    pub(super) async fn next(&mut self) -> Result<ServerEvent> {
         loop {
-            if let Some(slot) = self.under_way.next() {
-                return Ok(News::Accepted(slot));
+            if let Some(slot) = self.in_flight.pop_acked() {
+                return Ok(ServerEvent::Accepted(slot));
             }
-            let (method, mut arguments) = self.method().await?;
-            ensure!(method == ACK, "{}", complaint(method, &arguments));
+            let (method, mut arguments) = self.read_method().await?;
+            ensure!(method == ACK, "{}", describe_unexpected(method, &arguments));
             let number = arguments.try_get_u64().context("a confirm of nothing")?;
             match arguments.first() {
-                Some(0) => self.under_way.answer(number),
-                _ => self.under_way.answer_up_to(number),
+                Some(0) => self.in_flight.ack(number),
+                _ => self.in_flight.ack_up_to(number),
             }
         }
     }
 
-    async fn expect(&mut self, wanted: Method) -> Result<Bytes> {
-        let (method, arguments) = self.method().await?;
-        ensure!(method == wanted, "{}", complaint(method, &arguments));
+    async fn expect(&mut self, expected: Method) -> Result<Bytes> {
+        let (method, arguments) = self.read_method().await?;
+        ensure!(
+            method == expected,
+            "{}",
+            describe_unexpected(method, &arguments)
+        );
         Ok(arguments)
     }
 
-    async fn method(&mut self) -> Result<(Method, Bytes)> {
+    async fn read_method(&mut self) -> Result<(Method, Bytes)> {
         loop {
-            match take(&mut self.connection.input)? {
-                None => self.connection.exchange().await?,
+            match parse_frame(&mut self.connection.input)? {
+                None => self.connection.flush_and_read().await?,
                 Some((METHOD, mut payload)) => {
                     let class = payload.try_get_u16()?;
                     return Ok(((class, payload.try_get_u16()?), payload));
@@ -137,13 +146,13 @@ impl Amqp {
         }
     }
 
-    fn call(&mut self, channel: u16, method: Method, arguments: &[&[u8]]) {
+    fn write_method(&mut self, channel: u16, method: Method, arguments: &[&[u8]]) {
         let (class, number) = (method.0.to_be_bytes(), method.1.to_be_bytes());
         let parts = [&[&class[..], &number], arguments].concat();
-        self.put(METHOD, channel, &parts);
+        self.write_frame(METHOD, channel, &parts);
     }
 
-    fn put(&mut self, kind: u8, channel: u16, parts: &[&[u8]]) {
+    fn write_frame(&mut self, kind: u8, channel: u16, parts: &[&[u8]]) {
         let output = &mut self.connection.output;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         output.put_u8(kind);
@@ -155,38 +164,38 @@ impl Amqp {
 }
 
 /// The type and payload of the first frame, if it has arrived completely.
-fn take(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
+fn parse_frame(input: &mut BytesMut) -> Result<Option<(u8, Bytes)>> {
     let Some(size) = input.get(3..7) else {
         return Ok(None);
     };
     let bytes = size
         .iter()
         .fold(0, |size, byte| size << 8 | usize::from(*byte));
-    if input.len() < bytes + FRAME_AROUND {
+    if input.len() < bytes + FRAME_OVERHEAD_BYTES {
         return Ok(None);
     }
-    let mut frame = input.split_to(bytes + FRAME_AROUND).freeze();
+    let mut frame = input.split_to(bytes + FRAME_OVERHEAD_BYTES).freeze();
     ensure!(frame.last() == Some(&FRAME_END), "a frame without end");
     let kind = frame.get_u8();
     Ok(Some((kind, frame.slice(6..6 + bytes))))
 }
 
 /// The arguments of a rejection contain the reason as text.
-fn complaint(method: Method, arguments: &[u8]) -> String {
+fn describe_unexpected(method: Method, arguments: &[u8]) -> String {
     let text = String::from_utf8_lossy(arguments);
     format!("RabbitMQ says {method:?}: {text:?}")
 }
 
-fn queue(number: u32) -> String {
+fn queue_name(number: u32) -> String {
     format!("q{number}")
 }
 
-fn short(text: &str) -> Vec<u8> {
+fn short_string(text: &str) -> Vec<u8> {
     let length = u8::try_from(text.len()).expect("our names are short");
     [&[length], text.as_bytes()].concat()
 }
 
-fn long(bytes: &[u8]) -> Vec<u8> {
+fn long_string(bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).expect("our texts are short");
     [&length.to_be_bytes(), bytes].concat()
 }
@@ -196,17 +205,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_taken_when_all_of_it_is_there() -> Result<()> {
-        let whole = [METHOD, 0, 1, 0, 0, 0, 2, 7, 8, FRAME_END];
+    fn parses_frame_only_when_complete() -> Result<()> {
+        let complete = [METHOD, 0, 1, 0, 0, 0, 2, 7, 8, FRAME_END];
         for part in [0, 6, 7, 9] {
-            assert_eq!(take(&mut BytesMut::from(&whole[..part]))?, None);
+            assert_eq!(parse_frame(&mut BytesMut::from(&complete[..part]))?, None);
         }
-        let mut input = BytesMut::from(&[&whole[..], &[METHOD]].concat()[..]);
-        let frame = take(&mut input)?;
+        let mut input = BytesMut::from(&[&complete[..], &[METHOD]].concat()[..]);
+        let frame = parse_frame(&mut input)?;
         assert_eq!(frame, Some((METHOD, Bytes::from_static(&[7, 8]))));
         assert_eq!(input[..], [METHOD]);
-        let broken = &mut BytesMut::from(&[METHOD, 0, 1, 0, 0, 0, 1, 7, 8][..]);
-        assert!(take(broken).is_err());
+        let malformed = &mut BytesMut::from(&[METHOD, 0, 1, 0, 0, 0, 1, 7, 8][..]);
+        assert!(parse_frame(malformed).is_err());
         Ok(())
     }
 }

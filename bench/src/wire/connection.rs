@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Result, ensure};
 use bytes::BytesMut;
-use roost_client::wire::provider;
+use roost_client::wire::crypto_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -64,7 +64,7 @@ impl Connection {
     }
 
     /// Sends what is in `output`, and waits until there is more to read. Cancel-safe.
-    pub(super) async fn exchange(&mut self) -> Result<()> {
+    pub(super) async fn flush_and_read(&mut self) -> Result<()> {
         self.flush().await?;
         self.input.reserve(READ_BYTES);
         let bytes = match &mut self.stream {
@@ -84,7 +84,7 @@ fn connector(certificate: &str) -> Result<TlsConnector> {
     }
     let mut trusted = RootCertStore::empty();
     trusted.add(CertificateDer::from_pem_file(certificate)?)?;
-    let config = ClientConfig::builder_with_provider(provider());
+    let config = ClientConfig::builder_with_provider(crypto_provider());
     let config = config.with_safe_default_protocol_versions();
     let config = config?
         .with_root_certificates(trusted)
@@ -94,45 +94,45 @@ fn connector(certificate: &str) -> Result<TlsConnector> {
 }
 
 /// An event from the server.
-pub(crate) enum News {
+pub(crate) enum ServerEvent {
     /// The server has accepted the message in this slot.
     Accepted(usize),
     /// A message for the user that subscribed here. It is acknowledged already, if the protocol has acknowledgements.
     Delivered(Vec<u8>),
     /// Nothing relevant.
-    Nothing,
+    Ignored,
 }
 
 /// Unanswered messages, for protocols that number messages from 1 and may answer many at once.
 #[derive(Debug, Default)]
-pub(super) struct UnderWay {
+pub(super) struct InFlight {
     last: u64,
     slots: BTreeMap<u64, usize>,
     /// Answered, but not yet returned by `next`.
-    answered: Vec<usize>,
+    acked: Vec<usize>,
 }
 
-impl UnderWay {
-    pub(super) fn sent(&mut self, slot: usize) {
+impl InFlight {
+    pub(super) fn record_sent(&mut self, slot: usize) {
         self.last += 1;
         self.slots.insert(self.last, slot);
     }
 
     /// The answer for one message.
-    pub(super) fn answer(&mut self, number: u64) {
-        self.answered.extend(self.slots.remove(&number));
+    pub(super) fn ack(&mut self, number: u64) {
+        self.acked.extend(self.slots.remove(&number));
     }
 
     /// The answer for this message and all before it.
-    pub(super) fn answer_up_to(&mut self, number: u64) {
+    pub(super) fn ack_up_to(&mut self, number: u64) {
         let later = self.slots.split_off(&(number + 1));
-        let answered = std::mem::replace(&mut self.slots, later);
-        self.answered.extend(answered.into_values());
+        let acked = std::mem::replace(&mut self.slots, later);
+        self.acked.extend(acked.into_values());
     }
 
     /// A slot that has become free.
-    pub(super) fn next(&mut self) -> Option<usize> {
-        self.answered.pop()
+    pub(super) fn pop_acked(&mut self) -> Option<usize> {
+        self.acked.pop()
     }
 }
 
@@ -141,18 +141,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_answer_may_be_for_many() {
-        let mut under_way = UnderWay::default();
+    fn supports_single_and_cumulative_acks() {
+        let mut in_flight = InFlight::default();
         [10, 11, 12, 13]
             .into_iter()
-            .for_each(|slot| under_way.sent(slot));
-        under_way.answer(2);
-        assert_eq!((under_way.next(), under_way.next()), (Some(11), None));
-        under_way.answer_up_to(3);
-        let mut free: Vec<usize> = std::iter::from_fn(|| under_way.next()).collect();
+            .for_each(|slot| in_flight.record_sent(slot));
+        in_flight.ack(2);
+        assert_eq!(
+            (in_flight.pop_acked(), in_flight.pop_acked()),
+            (Some(11), None)
+        );
+        in_flight.ack_up_to(3);
+        let mut free: Vec<usize> = std::iter::from_fn(|| in_flight.pop_acked()).collect();
         free.sort_unstable();
         assert_eq!(free, [10, 12]);
-        under_way.answer_up_to(4);
-        assert_eq!(under_way.next(), Some(13));
+        in_flight.ack_up_to(4);
+        assert_eq!(in_flight.pop_acked(), Some(13));
     }
 }

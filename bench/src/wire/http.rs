@@ -13,7 +13,7 @@ pub(crate) struct Http {
 }
 
 /// What a benchmark needs of an answer.
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) location: String,
     pub(crate) body_bytes: u64,
 }
@@ -30,7 +30,7 @@ impl Http {
     }
 
     /// Begins a request with a body of this size. `head` is the request line, and headers without a line break at the end.
-    pub(crate) async fn begin(&mut self, head: &str, body_bytes: usize) -> Result<()> {
+    pub(crate) async fn begin_request(&mut self, head: &str, body_bytes: usize) -> Result<()> {
         let head = format!("{head}\r\nHost: bench\r\nContent-Length: {body_bytes}\r\n\r\n");
         self.stream.write_all(head.as_bytes()).await?;
         Ok(self.stream.flush().await?)
@@ -43,13 +43,13 @@ impl Http {
     }
 
     /// Sends a whole request, and reads the answer.
-    pub(crate) async fn ask(&mut self, head: &str, body: &[u8]) -> Result<Answer> {
-        self.begin(head, body.len()).await?;
+    pub(crate) async fn request(&mut self, head: &str, body: &[u8]) -> Result<HttpResponse> {
+        self.begin_request(head, body.len()).await?;
         self.write(body).await?;
-        self.answer().await.with_context(|| head.to_owned())
+        self.read_response().await.with_context(|| head.to_owned())
     }
 
-    async fn answer(&mut self) -> Result<Answer> {
+    async fn read_response(&mut self) -> Result<HttpResponse> {
         let (mut line, mut location, mut body_bytes) = (String::new(), String::new(), 0);
         self.stream.read_line(&mut line).await?;
         let is_success = line.split(' ').nth(1).is_some_and(|it| it.starts_with('2'));
@@ -66,14 +66,14 @@ impl Http {
                 _ => {}
             }
         }
-        let mut left = body_bytes;
-        while left > 0 {
-            let wanted = self.buffer.len().min(left as usize);
-            let count = self.stream.read(&mut self.buffer[..wanted]).await?;
+        let mut remaining = body_bytes;
+        while remaining > 0 {
+            let chunk_bytes = self.buffer.len().min(remaining as usize);
+            let count = self.stream.read(&mut self.buffer[..chunk_bytes]).await?;
             ensure!(count > 0, "the answer ends too early");
-            left -= count as u64;
+            remaining -= count as u64;
         }
-        Ok(Answer {
+        Ok(HttpResponse {
             location,
             body_bytes,
         })

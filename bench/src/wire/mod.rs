@@ -9,7 +9,7 @@ pub(crate) mod xmpp;
 
 pub(crate) use amqp::Amqp;
 use anyhow::{Result, bail};
-pub(crate) use connection::News;
+pub(crate) use connection::ServerEvent;
 pub(crate) use nats::Nats;
 use serde::{Deserialize, Serialize};
 use xmpp::Xmpp;
@@ -54,29 +54,33 @@ impl Wire {
     }
 
     /// Connects a user that learns which of its messages the server has accepted.
-    pub(crate) async fn sender(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
+    pub(crate) async fn open_sender(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
         let mut wire = Self::open(protocol, server, user).await?;
         if let Self::Xmpp(xmpp) = &mut wire {
-            xmpp.ask_for_acks().await?;
+            xmpp.enable_acks().await?;
         }
         Ok(wire)
     }
 
     /// Connects a user that receives messages. No messages wait for it yet.
-    pub(crate) async fn receiver(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
+    pub(crate) async fn open_receiver(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
         let mut wire = Self::open(protocol, server, user).await?;
         match &mut wire {
-            Self::Xmpp(xmpp) => xmpp.appear_now().await?,
+            Self::Xmpp(xmpp) => xmpp.send_presence_and_wait().await?,
             Self::Nats(_) | Self::Amqp(_) => bail!("queues have no connected users"),
         }
         Ok(wire)
     }
 
     /// Connects a user that receives the messages that have waited for it.
-    pub(crate) async fn returning(protocol: Protocol, server: &str, user: u32) -> Result<Self> {
+    pub(crate) async fn open_with_backlog(
+        protocol: Protocol,
+        server: &str,
+        user: u32,
+    ) -> Result<Self> {
         let mut wire = Self::open(protocol, server, user).await?;
         match &mut wire {
-            Self::Xmpp(xmpp) => xmpp.appear(),
+            Self::Xmpp(xmpp) => xmpp.send_presence(),
             _ => bail!("no messages wait there for a new connection"),
         }
         Ok(wire)
@@ -92,7 +96,7 @@ impl Wire {
     }
 
     /// Sends what was written, and waits for the next event. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Result<News> {
+    pub(crate) async fn next(&mut self) -> Result<ServerEvent> {
         match self {
             Self::Nats(nats) => nats.next().await,
             Self::Amqp(amqp) => amqp.next().await,

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, Bytes, BytesMut};
 
-use super::connection::{Connection, News};
+use super::connection::{Connection, ServerEvent};
 
 /// One connection.
 pub(crate) struct Nats {
@@ -17,11 +17,11 @@ impl Nats {
             connection: Connection::open(server).await?,
             inbox: format!("_INBOX.{user}"),
         };
-        let (line, _) = nats.take().await?;
+        let (line, _) = nats.read_operation().await?;
         ensure!(line.starts_with("INFO "), "this is not a NATS server");
         let subscribe = format!("SUB {}.* 1\r\n", nats.inbox);
-        nats.put(b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\n");
-        nats.put(subscribe.as_bytes());
+        nats.write(b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\n");
+        nats.write(subscribe.as_bytes());
         Ok(nats)
     }
 
@@ -29,10 +29,10 @@ impl Nats {
     ///
     /// # Errors
     /// When the connection breaks.
-    pub(crate) async fn ask(&mut self, subject: &str, body: &[u8]) -> Result<Bytes> {
+    pub(crate) async fn request(&mut self, subject: &str, body: &[u8]) -> Result<Bytes> {
         self.publish_to(subject, 0, body);
         loop {
-            if let Some((_, response)) = self.answer().await? {
+            if let Some((_, response)) = self.read_response().await? {
                 return Ok(response);
             }
         }
@@ -44,75 +44,75 @@ impl Nats {
 
     fn publish_to(&mut self, subject: &str, slot: usize, body: &[u8]) {
         let head = format!("PUB {subject} {}.{slot} {}\r\n", self.inbox, body.len());
-        self.put(head.as_bytes());
-        self.put(body);
-        self.put(b"\r\n");
+        self.write(head.as_bytes());
+        self.write(body);
+        self.write(b"\r\n");
     }
 
-    pub(super) async fn next(&mut self) -> Result<News> {
-        let Some((slot, response)) = self.answer().await? else {
-            return Ok(News::Nothing);
+    pub(super) async fn next(&mut self) -> Result<ServerEvent> {
+        let Some((slot, response)) = self.read_response().await? else {
+            return Ok(ServerEvent::Ignored);
         };
         let rejected = response.windows(7).any(|part| part == b"\"error\"");
         let response = String::from_utf8_lossy(&response);
         ensure!(!rejected, "JetStream rejected a message: {response}");
-        Ok(News::Accepted(slot))
+        Ok(ServerEvent::Accepted(slot))
     }
 
     /// An answer to this client, with its slot; `None` when something else has arrived.
-    async fn answer(&mut self) -> Result<Option<(usize, Bytes)>> {
-        let (line, payload) = self.take().await?;
-        let mut words = line.split_ascii_whitespace();
-        match words.next() {
+    async fn read_response(&mut self) -> Result<Option<(usize, Bytes)>> {
+        let (line, payload) = self.read_operation().await?;
+        let mut tokens = line.split_ascii_whitespace();
+        match tokens.next() {
             Some("MSG") => {}
             Some("PING") => {
-                self.put(b"PONG\r\n");
+                self.write(b"PONG\r\n");
                 return Ok(None);
             }
             Some("-ERR") => bail!("the server says {line}"),
             _ => return Ok(None),
         }
-        let subject = words.next().context("a message has a subject")?;
+        let subject = tokens.next().context("a message has a subject")?;
         let slot = subject.rsplit('.').next();
         let slot = slot.context("the subject ends with the slot")?.parse()?;
         Ok(Some((slot, payload)))
     }
 
-    async fn take(&mut self) -> Result<(String, Bytes)> {
+    async fn read_operation(&mut self) -> Result<(String, Bytes)> {
         loop {
-            if let Some(operation) = take(&mut self.connection.input)? {
+            if let Some(operation) = parse_operation(&mut self.connection.input)? {
                 return Ok(operation);
             }
-            self.connection.exchange().await?;
+            self.connection.flush_and_read().await?;
         }
     }
 
-    fn put(&mut self, bytes: &[u8]) {
+    fn write(&mut self, bytes: &[u8]) {
         self.connection.output.extend_from_slice(bytes);
     }
 }
 
 /// The first operation, if it has arrived completely: its line, and the payload of a message.
-fn take(input: &mut BytesMut) -> Result<Option<(String, Bytes)>> {
+fn parse_operation(input: &mut BytesMut) -> Result<Option<(String, Bytes)>> {
     const END: &[u8] = b"\r\n";
     let Some(end) = input.windows(END.len()).position(|part| part == END) else {
         return Ok(None);
     };
     let line = std::str::from_utf8(&input[..end])?.to_owned();
-    let message = line.starts_with("MSG ");
-    let bytes = if message {
+    let is_message = line.starts_with("MSG ");
+    let bytes = if is_message {
         line.rsplit(' ').next().unwrap_or_default().parse()?
     } else {
         0
     };
     let head = end + END.len();
-    let after = if message { END.len() } else { 0 };
-    if input.len() < head + bytes + after {
+    let trailer = if is_message { END.len() } else { 0 };
+    if input.len() < head + bytes + trailer {
         return Ok(None);
     }
     input.advance(head);
     let payload = input.split_to(bytes).freeze();
-    input.advance(after);
+    input.advance(trailer);
     Ok(Some((line, payload)))
 }
 
@@ -121,18 +121,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_operation_is_taken_when_all_of_it_is_there() -> Result<()> {
-        let whole = b"MSG _INBOX.1.7 1 4\r\na\r\nb\r\nPING\r\n";
+    fn parses_operation_only_when_complete() -> Result<()> {
+        let complete = b"MSG _INBOX.1.7 1 4\r\na\r\nb\r\nPING\r\n";
         for part in [0, 5, 20, 25] {
-            assert_eq!(take(&mut BytesMut::from(&whole[..part]))?, None);
+            assert_eq!(
+                parse_operation(&mut BytesMut::from(&complete[..part]))?,
+                None
+            );
         }
-        let mut input = BytesMut::from(&whole[..]);
-        let (line, payload) = take(&mut input)?.context("a message")?;
+        let mut input = BytesMut::from(&complete[..]);
+        let (line, payload) = parse_operation(&mut input)?.context("a message")?;
         assert_eq!(
             (&line[..], &payload[..]),
             ("MSG _INBOX.1.7 1 4", &b"a\r\nb"[..])
         );
-        let (line, _) = take(&mut input)?.context("a ping")?;
+        let (line, _) = parse_operation(&mut input)?.context("a ping")?;
         assert!(line == "PING" && input.is_empty());
         Ok(())
     }

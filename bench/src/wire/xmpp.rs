@@ -7,20 +7,20 @@ use bytes::BytesMut;
 use rxml::error::EndOrError;
 use rxml::{Parse as _, RawEvent, RawParser};
 
-use super::connection::{Connection, News, UnderWay};
+use super::connection::{Connection, InFlight, ServerEvent};
 
 /// The domain of all users.
 pub(crate) const DOMAIN: &str = "localhost";
-const ENABLE: &str = "<enable xmlns='urn:xmpp:sm:3'/>";
-const ASK: &str = "<r xmlns='urn:xmpp:sm:3'/>";
+const ENABLE_ACKS: &str = "<enable xmlns='urn:xmpp:sm:3'/>";
+const ACK_REQUEST: &str = "<r xmlns='urn:xmpp:sm:3'/>";
 
 /// One connection.
 pub(crate) struct Xmpp {
     connection: Connection,
     reader: Reader,
-    under_way: UnderWay,
+    in_flight: InFlight,
     /// Whether the server acknowledges messages.
-    acks: bool,
+    acks_enabled: bool,
 }
 
 impl Xmpp {
@@ -29,18 +29,18 @@ impl Xmpp {
         let mut xmpp = Self {
             connection: Connection::open(server).await?,
             reader: Reader::default(),
-            under_way: UnderWay::default(),
-            acks: false,
+            in_flight: InFlight::default(),
+            acks_enabled: false,
         };
-        xmpp.begin().await?;
+        xmpp.open_stream().await?;
         let (name, password) = (name(user), password(user));
         let login = BASE64.encode(format!("\0{name}\0{password}"));
-        xmpp.put(&format!(
+        xmpp.write(&format!(
             "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>{login}</auth>"
         ));
         xmpp.expect("success").await?;
-        xmpp.begin().await?;
-        xmpp.put(
+        xmpp.open_stream().await?;
+        xmpp.write(
             "<iq type='set' id='bind'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'>\
              <resource>bench</resource></bind></iq>",
         );
@@ -49,65 +49,65 @@ impl Xmpp {
     }
 
     /// Makes the server answer which messages it has accepted.
-    pub(super) async fn ask_for_acks(&mut self) -> Result<()> {
-        self.put(ENABLE);
+    pub(super) async fn enable_acks(&mut self) -> Result<()> {
+        self.write(ENABLE_ACKS);
         self.expect("enabled").await?;
-        self.acks = true;
+        self.acks_enabled = true;
         Ok(())
     }
 
     /// From now on messages arrive, first those that have waited.
-    pub(super) fn appear(&mut self) {
-        self.put("<presence/>");
+    pub(super) fn send_presence(&mut self) {
+        self.write("<presence/>");
     }
 
     /// As [`Xmpp::appear`], for a user without waiting messages. Returns when the server knows that the user is present.
-    pub(super) async fn appear_now(&mut self) -> Result<()> {
-        self.appear();
+    pub(super) async fn send_presence_and_wait(&mut self) -> Result<()> {
+        self.send_presence();
         self.expect("presence").await
     }
 
     /// XMPP carries text, so the body is sent as base64.
     pub(super) fn publish(&mut self, slot: usize, to: u32, body: &[u8]) {
         let (to, body) = (name(to), BASE64.encode(body));
-        self.put(&format!(
+        self.write(&format!(
             "<message type='chat' to='{to}@{DOMAIN}'><body>{body}</body></message>"
         ));
         // Ask for an acknowledgement after every message, as if each had a sender that waits for the tick.
-        if self.acks {
-            self.under_way.sent(slot);
-            self.put(ASK);
+        if self.acks_enabled {
+            self.in_flight.record_sent(slot);
+            self.write(ACK_REQUEST);
         }
     }
 
-    pub(super) async fn next(&mut self) -> Result<News> {
+    pub(super) async fn next(&mut self) -> Result<ServerEvent> {
         loop {
-            if let Some(slot) = self.under_way.next() {
-                return Ok(News::Accepted(slot));
+            if let Some(slot) = self.in_flight.pop_acked() {
+                return Ok(ServerEvent::Accepted(slot));
             }
             let Some(stanza) = self.reader.next(&mut self.connection.input)? else {
-                self.connection.exchange().await?;
+                self.connection.flush_and_read().await?;
                 continue;
             };
             match stanza.name.as_str() {
                 "a" => {
-                    let taken = stanza.taken.context("an ack that counts nothing")?;
-                    self.under_way.answer_up_to(taken);
+                    let handled = stanza.handled.context("an ack that counts nothing")?;
+                    self.in_flight.ack_up_to(handled);
                 }
-                "message" => return Ok(News::Delivered(BASE64.decode(&stanza.body)?)),
+                "message" => return Ok(ServerEvent::Delivered(BASE64.decode(&stanza.body)?)),
                 // A server may ask whether the messages before have arrived (XEP-0199).
-                "iq" if stanza.is_question => {
-                    self.put(&format!("<iq type='result' id='{}'/>", stanza.id));
+                "iq" if stanza.is_request => {
+                    self.write(&format!("<iq type='result' id='{}'/>", stanza.id));
                 }
-                _ => return Ok(News::Nothing),
+                _ => return Ok(ServerEvent::Ignored),
             }
         }
     }
 
     /// Opens a stream, as needed after each step of a login.
-    async fn begin(&mut self) -> Result<()> {
+    async fn open_stream(&mut self) -> Result<()> {
         self.reader = Reader::default();
-        self.put(&format!(
+        self.write(&format!(
             "<?xml version='1.0'?><stream:stream to='{DOMAIN}' version='1.0' xmlns='jabber:client' \
              xmlns:stream='http://etherx.jabber.org/streams'>"
         ));
@@ -117,15 +117,18 @@ impl Xmpp {
     async fn expect(&mut self, name: &str) -> Result<()> {
         loop {
             if let Some(stanza) = self.reader.next(&mut self.connection.input)? {
-                let got = &stanza.name;
-                ensure!(got == name, "the server answered <{got}> and not <{name}>");
+                let actual = &stanza.name;
+                ensure!(
+                    actual == name,
+                    "the server answered <{actual}> and not <{name}>"
+                );
                 return Ok(());
             }
-            self.connection.exchange().await?;
+            self.connection.flush_and_read().await?;
         }
     }
 
-    fn put(&mut self, text: &str) {
+    fn write(&mut self, text: &str) {
         self.connection.output.extend_from_slice(text.as_bytes());
     }
 }
@@ -155,9 +158,9 @@ struct Reader {
 struct Stanza {
     name: String,
     id: String,
-    is_question: bool,
+    is_request: bool,
     /// In an ack: how many stanzas the server has accepted.
-    taken: Option<u64>,
+    handled: Option<u64>,
     /// In a message.
     body: String,
 }
@@ -172,12 +175,12 @@ impl Reader {
                 Err(EndOrError::Error(error)) => bail!("the server sends no XML: {error}"),
             };
             match event {
-                RawEvent::ElementHeadOpen(_, (_, name)) => self.open(&name)?,
+                RawEvent::ElementHeadOpen(_, (_, name)) => self.start_element(&name)?,
                 RawEvent::Attribute(_, (None, name), value) if self.depth == 2 => {
                     match (name.as_str(), value.as_str()) {
                         ("type", "error") => bail!("the server rejects: <{}>", self.stanza.name),
-                        ("h", count) => self.stanza.taken = Some(count.parse()?),
-                        ("type", "get") => self.stanza.is_question = true,
+                        ("h", count) => self.stanza.handled = Some(count.parse()?),
+                        ("type", "get") => self.stanza.is_request = true,
                         ("id", id) => id.clone_into(&mut self.stanza.id),
                         _ => {}
                     }
@@ -197,7 +200,7 @@ impl Reader {
         }
     }
 
-    fn open(&mut self, name: &str) -> Result<()> {
+    fn start_element(&mut self, name: &str) -> Result<()> {
         self.depth += 1;
         match self.depth {
             2 => self.stanza.name = name.to_owned(),
@@ -216,13 +219,13 @@ impl Reader {
 mod tests {
     use super::*;
 
-    const BEGIN: &str = "<?xml version='1.0'?><stream:stream xmlns='jabber:client' id='1' \
+    const STREAM_HEADER: &str = "<?xml version='1.0'?><stream:stream xmlns='jabber:client' id='1' \
                          xmlns:stream='http://etherx.jabber.org/streams'>";
 
     fn read(text: &str) -> Result<Vec<Stanza>> {
         let (mut reader, mut stanzas) = (Reader::default(), Vec::new());
         // One byte at a time, the smallest pieces that can arrive.
-        for byte in format!("{BEGIN}{text}").bytes() {
+        for byte in format!("{STREAM_HEADER}{text}").bytes() {
             let mut input = BytesMut::from(&[byte][..]);
             while let Some(stanza) = reader.next(&mut input)? {
                 stanzas.push(stanza);
@@ -232,13 +235,13 @@ mod tests {
     }
 
     #[test]
-    fn acks_and_bodies_are_found() -> Result<()> {
+    fn parses_acks_and_bodies() -> Result<()> {
         let stanzas = read(
             "<a h='17' xmlns='urn:xmpp:sm:3'/>\
              <message type='chat'><delay>no</delay><body>aGk=</body><x><body>no</body></x></message>",
         )?;
         assert_eq!(
-            (stanzas[0].name.as_str(), stanzas[0].taken),
+            (stanzas[0].name.as_str(), stanzas[0].handled),
             ("a", Some(17))
         );
         assert_eq!(
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rejection_is_an_error() {
+    fn reports_rejections_as_errors() {
         for rejection in [
             "<message type='error'><error/></message>",
             "<stream:error><conflict/></stream:error>",

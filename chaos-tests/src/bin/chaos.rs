@@ -18,7 +18,7 @@ use roost_chaos_tests::runner::{self, Options, scenario};
 /// Injects faults into a cluster under load and checks whether it keeps its promises.
 #[derive(Debug, Parser)]
 #[command(name = "chaos")]
-struct Arguments {
+struct Args {
     /// The scenario to run; see --list. Several, separated by commas, run one after the other. Each ends with a line of its
     /// own, and the exit code covers all of them [default: processes+partitions, on one cluster].
     #[arg(long, value_delimiter = ',')]
@@ -46,7 +46,7 @@ struct Arguments {
     list: bool,
     /// Adds each run to this file. Without --scenario it runs the faults that the matrix still lacks, until it is complete
     /// or for about --seconds. It succeeds only when the matrix is complete.
-    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = MATRIX)]
+    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = DEFAULT_MATRIX_FILE)]
     matrix: Option<PathBuf>,
     /// The tested commit, recorded in the matrix.
     #[arg(long, default_value = "unknown")]
@@ -54,25 +54,25 @@ struct Arguments {
 }
 
 /// Default file of the matrix, relative to the root of the checkout.
-const MATRIX: &str = "chaos-tests/matrix.jsonl";
+const DEFAULT_MATRIX_FILE: &str = "chaos-tests/matrix.jsonl";
 /// The file with the reasons of all failed scenarios of a run, in the directory for reports.
-const FAILED: &str = "failed.txt";
+const FAILURES_FILE: &str = "failed.txt";
 /// The default scenario.
-const USUAL: &str = "processes+partitions";
+const DEFAULT_SCENARIO: &str = "processes+partitions";
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    if arguments.list {
-        for (name, about) in scenario::list() {
-            println!("{name:16} {about}");
+    let args = Args::parse();
+    if args.list {
+        for (name, description) in scenario::list() {
+            println!("{name:16} {description}");
         }
         return ExitCode::SUCCESS;
     }
-    let done = match &arguments.matrix {
-        Some(file) if arguments.scenario.is_empty() => fill(&arguments, file),
-        _ => run_all(&arguments),
+    let result = match &args.matrix {
+        Some(file) if args.scenario.is_empty() => fill_matrix(&args, file),
+        _ => run_all(&args),
     };
-    match done {
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -83,53 +83,53 @@ fn main() -> ExitCode {
 }
 
 /// Runs the faults that the matrix lacks.
-fn fill(arguments: &Arguments, file: &Path) -> Result<bool> {
-    let end = Instant::now() + Duration::from_secs(arguments.seconds);
+fn fill_matrix(args: &Args, file: &Path) -> Result<bool> {
+    let deadline = Instant::now() + Duration::from_secs(args.seconds);
     let mut passed = true;
-    while let Some(scenario) = matrix::next(&matrix::read(file)?, sandbox::is_root()) {
-        if arguments.seconds > 0 && Instant::now() >= end {
-            eprintln!("the matrix still lacks {}", scenario.faults_named());
+    while let Some(scenario) = matrix::next_scenario(&matrix::read(file)?, sandbox::is_root()) {
+        if args.seconds > 0 && Instant::now() >= deadline {
+            eprintln!("the matrix still lacks {}", scenario.fault_names());
             return Ok(false);
         }
-        passed &= enter(arguments, &scenario.faults_named())?;
+        passed &= run_in_sandbox(args, &scenario.fault_names())?;
     }
     Ok(passed)
 }
 
 /// Runs every scenario, each in its own namespaces. Returns whether all passed.
-fn run_all(arguments: &Arguments) -> Result<bool> {
+fn run_all(args: &Args) -> Result<bool> {
     if sandbox::is_inside() {
-        sandbox::end_with_the_outer();
-        return run(arguments, &arguments.scenario[0]);
+        sandbox::exit_with_parent();
+        return run(args, &args.scenario[0]);
     }
     let mut passed = true;
-    let failed = arguments.out.join(FAILED);
-    match fs::remove_file(&failed) {
+    let failures_file = args.out.join(FAILURES_FILE);
+    match fs::remove_file(&failures_file) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(error).with_context(|| failed.display().to_string());
+            return Err(error).with_context(|| failures_file.display().to_string());
         }
         _ => {}
     }
-    let usual = [USUAL.to_owned()];
-    let scenarios = if arguments.scenario.is_empty() {
-        &usual[..]
+    let default_scenarios = [DEFAULT_SCENARIO.to_owned()];
+    let scenarios = if args.scenario.is_empty() {
+        &default_scenarios[..]
     } else {
-        &arguments.scenario
+        &args.scenario
     };
     for name in scenarios {
-        passed &= enter(arguments, name)?;
+        passed &= run_in_sandbox(args, name)?;
     }
     // Repeated at the end, where it is not lost between the lines of the other scenarios.
-    if let Ok(reasons) = fs::read_to_string(&failed) {
+    if let Ok(reasons) = fs::read_to_string(&failures_file) {
         eprint!("these scenarios failed:\n{reasons}");
     }
     Ok(passed)
 }
 
 /// Notes why a scenario failed. Scenarios run in processes of their own.
-fn note_failure(out: &Path, name: &str, seed: u64, reasons: &[String]) -> Result<()> {
+fn record_failure(out: &Path, name: &str, seed: u64, reasons: &[String]) -> Result<()> {
     fs::create_dir_all(out)?;
-    let path = out.join(FAILED);
+    let path = out.join(FAILURES_FILE);
     let mut file = fs::OpenOptions::new()
         .create(true)
         .append(true)
@@ -140,60 +140,60 @@ fn note_failure(out: &Path, name: &str, seed: u64, reasons: &[String]) -> Result
     Ok(())
 }
 
-fn enter(arguments: &Arguments, name: &str) -> Result<bool> {
-    let rooted = find(name)?.rooted();
+fn run_in_sandbox(args: &Args, name: &str) -> Result<bool> {
+    let needs_root = find_scenario(name)?.faults_requiring_root();
     ensure!(
-        rooted.is_empty() || sandbox::is_root(),
+        needs_root.is_empty() || sandbox::is_root(),
         "{name} needs root for {}; `laptop` has the faults that need none",
-        rooted.join(", ")
+        needs_root.join(", ")
     );
-    sandbox::enter(&inner(arguments, name))
+    sandbox::enter(&child_args(args, name))
 }
 
-fn find(name: &str) -> Result<scenario::Scenario> {
-    scenario::named(name).with_context(|| format!("there is no scenario {name}; see --list"))
+fn find_scenario(name: &str) -> Result<scenario::Scenario> {
+    scenario::parse(name).with_context(|| format!("there is no scenario {name}; see --list"))
 }
 
 /// The arguments of the process that runs one scenario.
-fn inner(arguments: &Arguments, name: &str) -> Vec<OsString> {
-    let seed = arguments.seed.unwrap_or_else(rand::random);
-    let mut all: Vec<OsString> = [
+fn child_args(args: &Args, name: &str) -> Vec<OsString> {
+    let seed = args.seed.unwrap_or_else(rand::random);
+    let mut argv: Vec<OsString> = [
         ("--scenario", name.to_owned()),
         ("--seed", seed.to_string()),
         // With a matrix, the limit is for all runs together.
         (
             "--seconds",
-            match arguments.matrix {
+            match args.matrix {
                 Some(_) => "0".to_owned(),
-                None => arguments.seconds.to_string(),
+                None => args.seconds.to_string(),
             },
         ),
-        ("--hold", arguments.hold.to_string()),
-        ("--rate", arguments.rate.to_string()),
+        ("--hold", args.hold.to_string()),
+        ("--rate", args.rate.to_string()),
     ]
     .into_iter()
     .flat_map(|(flag, value)| [flag.into(), value.into()])
     .collect();
-    all.extend(["--out".into(), arguments.out.clone().into_os_string()]);
-    if let Some(file) = &arguments.matrix {
-        all.extend(["--matrix".into(), file.into()]);
-        all.extend(["--commit".into(), arguments.commit.clone().into()]);
+    argv.extend(["--out".into(), args.out.clone().into_os_string()]);
+    if let Some(file) = &args.matrix {
+        argv.extend(["--matrix".into(), file.into()]);
+        argv.extend(["--commit".into(), args.commit.clone().into()]);
     }
-    if let Some(nodes) = arguments.nodes {
-        all.extend(["--nodes".into(), nodes.to_string().into()]);
+    if let Some(nodes) = args.nodes {
+        argv.extend(["--nodes".into(), nodes.to_string().into()]);
     }
-    all
+    argv
 }
 
-fn run(arguments: &Arguments, name: &str) -> Result<bool> {
+fn run(args: &Args, name: &str) -> Result<bool> {
     let options = Options {
-        scenario: find(name)?,
-        least: Duration::from_secs(arguments.seconds),
-        hold: Duration::from_secs(arguments.hold),
-        seed: arguments.seed.unwrap_or_else(rand::random),
-        nodes: arguments.nodes,
-        rate: (arguments.rate > 0.0).then_some(arguments.rate),
-        out: arguments.out.clone(),
+        scenario: find_scenario(name)?,
+        min_duration: Duration::from_secs(args.seconds),
+        hold: Duration::from_secs(args.hold),
+        seed: args.seed.unwrap_or_else(rand::random),
+        nodes: args.nodes,
+        rate: (args.rate > 0.0).then_some(args.rate),
+        out: args.out.clone(),
     };
     eprintln!("== {name}, seed {}", options.seed);
     let runtime = tokio::runtime::Runtime::new().context("cannot start the runtime")?;
@@ -205,24 +205,24 @@ fn run(arguments: &Arguments, name: &str) -> Result<bool> {
     });
     let verdict = verdict.inspect_err(|error| {
         // There was nothing to judge. The last line of output must show that too.
-        let nothing = serde_json::json!({
+        let empty_verdict = serde_json::json!({
             "scenario": name, "seed": options.seed, "accepted": 0, "lost": 0, "duplicated": 0, "reordered": 0,
             "longest_unavailable_ms": null, "failures": [format!("{error:#}")],
         });
-        println!("{nothing}");
+        println!("{empty_verdict}");
         // The error itself is reported by the caller.
-        let _ = note_failure(&arguments.out, name, options.seed, &[format!("{error:#}")]);
+        let _ = record_failure(&args.out, name, options.seed, &[format!("{error:#}")]);
     })?;
-    let troubles = verdict.troubles();
-    for trouble in &troubles {
-        eprintln!("{trouble}");
+    let reasons = verdict.failure_reasons();
+    for reason in &reasons {
+        eprintln!("{reason}");
     }
     if !verdict.passed() {
-        note_failure(&arguments.out, name, options.seed, &troubles)?;
+        record_failure(&args.out, name, options.seed, &reasons)?;
     }
-    if let Some(file) = &arguments.matrix {
-        matrix::add(file, &Run::of(&verdict, &arguments.commit, arguments.rate))?;
+    if let Some(file) = &args.matrix {
+        matrix::append(file, &Run::from_verdict(&verdict, &args.commit, args.rate))?;
     }
-    println!("{}", verdict.json()?);
+    println!("{}", verdict.to_json()?);
     Ok(verdict.passed())
 }

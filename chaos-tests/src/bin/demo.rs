@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
-use roost_client::{Answer, Credentials, Delivery, Status};
+use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
+use roost_client::{Credentials, Delivery, SendResult, Status};
 
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
@@ -21,14 +21,14 @@ const KILL_AFTER: usize = MESSAGES / 2;
 /// Maximum number of messages without an answer. The kill then comes while messages are in flight.
 const PIPELINE: usize = 64;
 /// Limit for each step.
-const STEP_LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit for the whole demo.
-const STORY_LIMIT: Duration = Duration::from_secs(150);
+const DEMO_TIMEOUT: Duration = Duration::from_secs(150);
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let told = within(STORY_LIMIT, "the demo", story()).await;
-    match told.and_then(|result| result) {
+    let outcome = with_timeout(DEMO_TIMEOUT, "the demo", run_demo()).await;
+    match outcome.and_then(|result| result) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("the demo failed: {error:#}");
@@ -37,32 +37,36 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn story() -> Result<()> {
-    let clock = Clock(Instant::now());
+async fn run_demo() -> Result<()> {
+    let narrator = Narrator(Instant::now());
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(16)).await?;
-    clock.say(format_args!(
+    narrator.print(format_args!(
         "three nodes are ready: {}",
         cluster.local.client_urls().join(" ")
     ));
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
     let leader = cluster.leader_of(BOB).await?;
-    clock.say(format_args!(
+    narrator.print(format_args!(
         "Ann and Bob have accounts; Bob is offline; node-{leader} leads his shard"
     ));
 
-    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann).watch())?;
-    let responses = send_through_a_kill(&mut cluster, &clock, &sender, leader).await?;
-    let online = 1 + leader % 3;
-    let listener = Witness::listen(&cluster.history, cluster.through(online, &bob), None)?;
-    let deliveries = listener.receive(MESSAGES, STEP_LIMIT).await?;
-    in_order(&deliveries)?;
-    clock.say(format_args!(
-        "Bob came online through node-{online}: all {MESSAGES} arrived, once and in order"
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann).watch())?;
+    let responses = send_across_kill(&mut cluster, &narrator, &sender, leader).await?;
+    let surviving_node = 1 + leader % 3;
+    let listener = RecordingClient::listen(
+        &cluster.history,
+        cluster.client_options_via(surviving_node, &bob),
+        None,
+    )?;
+    let deliveries = listener.receive(MESSAGES, STEP_TIMEOUT).await?;
+    check_order(&deliveries)?;
+    narrator.print(format_args!(
+        "Bob came online through node-{surviving_node}: all {MESSAGES} arrived, once and in order"
     ));
-    ticks(
+    check_receipts(
         &cluster,
-        &clock,
+        &narrator,
         &sender,
         &responses,
         &listener,
@@ -70,34 +74,34 @@ async fn story() -> Result<()> {
         &bob,
     )
     .await?;
-    cluster.pass().await?;
-    clock.say(format_args!("nothing was lost"));
+    cluster.finish().await?;
+    narrator.print(format_args!("nothing was lost"));
     Ok(())
 }
 
 /// Ann sends, and the leader of Bob's shard is killed half way.
-async fn send_through_a_kill(
+async fn send_across_kill(
     cluster: &mut TestCluster,
-    clock: &Clock,
-    sender: &Witness,
+    narrator: &Narrator,
+    sender: &RecordingClient,
     leader: u16,
-) -> Result<Vec<Answer>> {
+) -> Result<Vec<SendResult>> {
     let mut responses = Vec::with_capacity(MESSAGES);
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut killed_at = None;
     let mut longest_wait = Duration::ZERO;
     let mut sent = 0;
-    let mut last_answer = Instant::now();
+    let mut last_response_at = Instant::now();
     while responses.len() < MESSAGES {
-        while sent < MESSAGES && under_way.len() < PIPELINE {
+        while sent < MESSAGES && in_flight.len() < PIPELINE {
             sent += 1;
             let body = format!("message {sent} of {MESSAGES}");
             let pending = sender
                 .send(BOB, &format!("demo-{sent}"), body, None)
                 .await?;
-            under_way.push(sender.answer(pending, STEP_LIMIT));
+            in_flight.push(sender.wait_response(pending, STEP_TIMEOUT));
         }
-        let response = under_way
+        let response = in_flight
             .next()
             .await
             .context("no message is in flight")??;
@@ -108,27 +112,27 @@ async fn send_through_a_kill(
             response.error
         );
         if killed_at.is_some() {
-            longest_wait = longest_wait.max(last_answer.elapsed());
+            longest_wait = longest_wait.max(last_response_at.elapsed());
         }
-        last_answer = Instant::now();
+        last_response_at = Instant::now();
         responses.push(response);
         if responses.len() == KILL_AFTER {
             killed_at = Some(Instant::now());
             cluster.kill(leader).await?;
-            clock.say(format_args!(
+            narrator.print(format_args!(
                 "{KILL_AFTER} messages accepted, {} in flight: kill -9 of node-{leader}",
-                under_way.len()
+                in_flight.len()
             ));
         }
     }
-    clock.say(format_args!(
+    narrator.print(format_args!(
         "all {MESSAGES} accepted; the kill cost one pause of {:.1} s",
         longest_wait.as_secs_f64()
     ));
     Ok(responses)
 }
 
-fn in_order(deliveries: &[Delivery]) -> Result<()> {
+fn check_order(deliveries: &[Delivery]) -> Result<()> {
     for (number, delivery) in (1..).zip(deliveries) {
         let id = format!("demo-{number}");
         let body = format!("message {number} of {MESSAGES}");
@@ -138,26 +142,26 @@ fn in_order(deliveries: &[Delivery]) -> Result<()> {
             delivery.envelope.id
         );
     }
-    let places: BTreeSet<_> = deliveries.iter().map(Delivery::cursor).collect();
-    ensure!(places.len() == MESSAGES, "some arrived twice");
+    let cursors: BTreeSet<_> = deliveries.iter().map(Delivery::cursor).collect();
+    ensure!(cursors.len() == MESSAGES, "some arrived twice");
     Ok(())
 }
 
 /// Bob acknowledges the messages, then marks them as read, and Ann sees both.
-async fn ticks(
+async fn check_receipts(
     cluster: &TestCluster,
-    clock: &Clock,
-    sender: &Witness,
-    responses: &[Answer],
-    listener: &Witness,
+    narrator: &Narrator,
+    sender: &RecordingClient,
+    responses: &[SendResult],
+    listener: &RecordingClient,
     deliveries: &[Delivery],
     bob: &Credentials,
 ) -> Result<()> {
     let last = deliveries.last().context("no message arrived")?.cursor();
-    listener.ack(last, STEP_LIMIT).await?;
+    listener.ack(last, STEP_TIMEOUT).await?;
     for response in responses {
         let response = sender
-            .wait_status(response, Status::Delivered, STEP_LIMIT)
+            .wait_status(response, Status::Delivered, STEP_TIMEOUT)
             .await?;
         ensure!(
             response.status != Status::Expired,
@@ -165,13 +169,13 @@ async fn ticks(
             response.id
         );
     }
-    clock.say(format_args!(
+    narrator.print(format_args!(
         "Ann sees two ticks on all {MESSAGES}: delivered"
     ));
-    listener.mark_read(ANN, last, STEP_LIMIT).await?;
+    listener.mark_read(ANN, last, STEP_TIMEOUT).await?;
     for response in responses {
         let response = sender
-            .wait_status(response, Status::Read, STEP_LIMIT)
+            .wait_status(response, Status::Read, STEP_TIMEOUT)
             .await?;
         ensure!(
             response.status == Status::Read,
@@ -180,18 +184,18 @@ async fn ticks(
             response.status
         );
     }
-    clock.say(format_args!("Ann sees that Bob has read them"));
-    sender.settled();
-    drained(&cluster.history, bob);
+    narrator.print(format_args!("Ann sees that Bob has read them"));
+    sender.record_settled();
+    record_drained(&cluster.history, bob);
     cluster.wait_queued(BOB, 0).await?;
-    clock.say(format_args!("Bob's queue is empty again"));
+    narrator.print(format_args!("Bob's queue is empty again"));
     Ok(())
 }
 
-struct Clock(Instant);
+struct Narrator(Instant);
 
-impl Clock {
-    fn say(&self, what: std::fmt::Arguments<'_>) {
-        println!("{:6.1} s  {what}", self.0.elapsed().as_secs_f64());
+impl Narrator {
+    fn print(&self, message: std::fmt::Arguments<'_>) {
+        println!("{:6.1} s  {message}", self.0.elapsed().as_secs_f64());
     }
 }

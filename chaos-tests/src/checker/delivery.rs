@@ -2,162 +2,168 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::history_index::{Answer, Delivery, Facts, Life, Message, When};
+use super::history_index::{
+    Delivery, DeviceLifecycle, EventTime, HistoryIndex, Message, SendOutcome,
+};
 use super::{MessageKey, Violation};
-use crate::history::{ClientRun, Device, Place};
+use crate::history::{ClientId, Device, MessageRef};
 
-pub(super) fn check(facts: &Facts) -> Vec<Violation> {
-    let mut found: Vec<Violation> = facts
+pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
+    let mut violations: Vec<Violation> = index
         .deliveries
         .iter()
-        .filter_map(|delivery| genuine(facts, delivery))
+        .filter_map(|delivery| check_was_sent(index, delivery))
         .collect();
-    found.extend(once(facts));
-    found.extend(own_places(facts));
-    found.extend(gone(facts));
-    found.extend(complete(facts));
-    found
+    violations.extend(check_no_duplicates(index));
+    violations.extend(check_unique_refs(index));
+    violations.extend(check_no_redelivery(index));
+    violations.extend(check_no_loss(index));
+    violations
 }
 
 /// Checks that a delivered message was sent, with this body, and was not rejected.
-fn genuine(facts: &Facts, delivery: &Delivery) -> Option<Violation> {
+fn check_was_sent(index: &HistoryIndex, delivery: &Delivery) -> Option<Violation> {
     let message = delivery.message.clone();
     let device = delivery.device.clone();
-    let Some(sent) = facts.messages.get(&message) else {
+    let Some(sent) = index.messages.get(&message) else {
         return Some(Violation::NeverSent { message, device });
     };
     if !sent.sends.iter().any(|send| send.body == delivery.body) {
         return Some(Violation::BodyChanged { message, device });
     }
-    if sent.rejected_for_good() {
-        return Some(Violation::RejectedYetDelivered { message, device });
+    if sent.is_permanently_rejected() {
+        return Some(Violation::DeliveredAfterRejection { message, device });
     }
     None
 }
 
 /// Checks that each message has one place at each device, and that a client which keeps its cursor receives it once.
-fn once(facts: &Facts) -> Vec<Violation> {
-    let mut places: BTreeMap<(&Device, &MessageKey), Place> = BTreeMap::new();
-    let mut seen: BTreeSet<(ClientRun, Place)> = BTreeSet::new();
-    let mut found = Vec::new();
-    for delivery in &facts.deliveries {
-        let place = delivery.place;
-        let first = *places
+fn check_no_duplicates(index: &HistoryIndex) -> Vec<Violation> {
+    let mut refs: BTreeMap<(&Device, &MessageKey), MessageRef> = BTreeMap::new();
+    let mut seen: BTreeSet<(ClientId, MessageRef)> = BTreeSet::new();
+    let mut violations = Vec::new();
+    for delivery in &index.deliveries {
+        let message_ref = delivery.message_ref;
+        let first = *refs
             .entry((&delivery.device, &delivery.message))
-            .or_insert(place);
-        let again_here = !seen.insert((delivery.client, place));
-        let cursor = facts.clients[&delivery.client].cursor;
+            .or_insert(message_ref);
+        let is_repeat = !seen.insert((delivery.client, message_ref));
+        let cursor = index.clients[&delivery.client].cursor;
         let behind_cursor = cursor.is_some_and(|cursor| {
-            cursor.incarnation == place.incarnation && place.seq <= cursor.seq
+            cursor.incarnation == message_ref.incarnation && message_ref.seq <= cursor.seq
         });
-        if first != place || again_here || behind_cursor {
-            found.push(Violation::Duplicated {
+        if first != message_ref || is_repeat || behind_cursor {
+            violations.push(Violation::Duplicated {
                 message: delivery.message.clone(),
                 device: delivery.device.clone(),
                 first,
-                again: place,
+                again: message_ref,
             });
         }
     }
-    found
+    violations
 }
 
 /// Checks that all answers and deliveries agree on one message for each place in a queue. Places without an incarnation are
 /// ignored, because they are ambiguous.
-fn own_places(facts: &Facts) -> Vec<Violation> {
-    let answered = facts.messages.iter().flat_map(|(key, message)| {
-        let places = message
-            .answers
+fn check_unique_refs(index: &HistoryIndex) -> Vec<Violation> {
+    let accepted = index.messages.iter().flat_map(|(key, message)| {
+        let refs = message
+            .responses
             .iter()
-            .filter_map(|(when, response)| match response {
-                Answer::Accepted(place) => Some((*when, *place)),
-                Answer::Rejected { .. } => None,
+            .filter_map(|(time, response)| match response {
+                SendOutcome::Accepted(message_ref) => Some((*time, *message_ref)),
+                SendOutcome::Rejected { .. } => None,
             });
-        places.map(move |(when, place)| (when, place, key))
+        refs.map(move |(time, message_ref)| (time, message_ref, key))
     });
-    let delivered = facts.deliveries.iter();
-    let delivered = delivered.map(|delivery| (delivery.when, delivery.place, &delivery.message));
-    let mut all: Vec<_> = answered.chain(delivered).collect();
-    all.retain(|(_, place, _)| place.incarnation > 0);
-    all.sort_unstable_by_key(|(when, ..)| *when);
-    let mut owners: BTreeMap<(&str, Place), &MessageKey> = BTreeMap::new();
-    let mut told: BTreeSet<(&str, Place)> = BTreeSet::new();
-    let mut found = Vec::new();
-    for (_, place, message) in all {
-        let at = (message.to.as_str(), place);
-        let first = *owners.entry(at).or_insert(message);
-        if first != message && told.insert(at) {
-            found.push(Violation::PlaceReused {
+    let delivered = index.deliveries.iter();
+    let delivered =
+        delivered.map(|delivery| (delivery.time, delivery.message_ref, &delivery.message));
+    let mut all: Vec<_> = accepted.chain(delivered).collect();
+    all.retain(|(_, message_ref, _)| message_ref.incarnation > 0);
+    all.sort_unstable_by_key(|(time, ..)| *time);
+    let mut owners: BTreeMap<(&str, MessageRef), &MessageKey> = BTreeMap::new();
+    let mut reported: BTreeSet<(&str, MessageRef)> = BTreeSet::new();
+    let mut violations = Vec::new();
+    for (_, message_ref, message) in all {
+        let slot = (message.to.as_str(), message_ref);
+        let first = *owners.entry(slot).or_insert(message);
+        if first != message && reported.insert(slot) {
+            violations.push(Violation::SeqReused {
                 message: message.clone(),
                 first: first.clone(),
-                place,
+                place: message_ref,
             });
         }
     }
-    found
+    violations
 }
 
 /// Finds entries that were delivered again after their acknowledgement was committed.
-fn gone(facts: &Facts) -> impl Iterator<Item = Violation> + '_ {
-    let came_back = |delivery: &&Delivery| {
-        let started = facts.clients[&delivery.client].started;
-        facts.is_committed(&delivery.device, delivery.place, started)
+fn check_no_redelivery(index: &HistoryIndex) -> impl Iterator<Item = Violation> + '_ {
+    let redelivered = |delivery: &&Delivery| {
+        let started = index.clients[&delivery.client].started;
+        index.is_committed(&delivery.device, delivery.message_ref, started)
     };
-    let came_back = facts.deliveries.iter().filter(came_back);
-    came_back.map(|delivery| Violation::CameBack {
+    let redelivered = index.deliveries.iter().filter(redelivered);
+    redelivered.map(|delivery| Violation::Redelivered {
         message: delivery.message.clone(),
         device: delivery.device.clone(),
     })
 }
 
 /// Checks that every drained device received every accepted message, except for those removed from a full queue.
-fn complete(facts: &Facts) -> Vec<Violation> {
-    let mut came: BTreeMap<&MessageKey, BTreeSet<&Device>> = BTreeMap::new();
-    for delivery in &facts.deliveries {
-        came.entry(&delivery.message)
+fn check_no_loss(index: &HistoryIndex) -> Vec<Violation> {
+    let mut receivers: BTreeMap<&MessageKey, BTreeSet<&Device>> = BTreeMap::new();
+    for delivery in &index.deliveries {
+        receivers
+            .entry(&delivery.message)
             .or_default()
             .insert(&delivery.device);
     }
-    let nobody = BTreeSet::new();
-    let mut found = Vec::new();
-    for (key, message) in &facts.messages {
-        let got = came.get(key).unwrap_or(&nobody);
-        for (device, life) in &facts.devices {
-            let is_missing = device.user == key.to && owed(message, life) && !got.contains(device);
-            if is_missing && !gave_way(facts, message, device) {
-                found.push(missing(key, device, !got.is_empty()));
+    let no_devices = BTreeSet::new();
+    let mut violations = Vec::new();
+    for (key, message) in &index.messages {
+        let received_by = receivers.get(key).unwrap_or(&no_devices);
+        for (device, lifecycle) in &index.devices {
+            let is_missing = device.user == key.to
+                && must_receive(message, lifecycle)
+                && !received_by.contains(device);
+            if is_missing && !was_evicted(index, message, device) {
+                violations.push(missing_violation(key, device, !received_by.is_empty()));
             }
         }
     }
-    found
+    violations
 }
 
-fn owed(message: &Message, life: &Life) -> bool {
+fn must_receive(message: &Message, lifecycle: &DeviceLifecycle) -> bool {
     let (Some((accepted, _)), Some(sent), Some(added), Some(drained)) = (
         message.accepted(),
         message.first_sent(),
-        life.added,
-        life.drained,
+        lifecycle.added,
+        lifecycle.drained,
     ) else {
         return false;
     };
-    let drained_after = |accepted: When| accepted < drained;
-    life.removed.is_none()
+    let drained_after = |accepted: EventTime| accepted < drained;
+    lifecycle.removed.is_none()
         && added < sent
         && drained_after(accepted)
         && !message.may_have_expired(drained.at_us)
 }
 
 /// Whether a full queue dropped the message after another device had it, and this device was told.
-pub(super) fn gave_way(facts: &Facts, message: &Message, device: &Device) -> bool {
+pub(super) fn was_evicted(index: &HistoryIndex, message: &Message, device: &Device) -> bool {
     let accepted = message.accepted();
-    accepted.is_some_and(|(_, place)| facts.gave_way(device, place))
+    accepted.is_some_and(|(_, message_ref)| index.was_evicted(device, message_ref))
 }
 
-fn missing(key: &MessageKey, device: &Device, others_got_it: bool) -> Violation {
+fn missing_violation(key: &MessageKey, device: &Device, received_elsewhere: bool) -> Violation {
     let message = key.clone();
     let device = device.clone();
-    if others_got_it {
+    if received_elsewhere {
         Violation::RemovedEarly { message, device }
     } else {
         Violation::Lost { message, device }

@@ -9,13 +9,13 @@ use roost_client::wire::v1::{Envelope, Notice, notice};
 
 /// What a member hears at one place of the group.
 #[derive(Clone, Debug, PartialEq)]
-enum Heard {
+enum LogEntry {
     Message {
         from: String,
         id: String,
     },
     /// The guest is a member from here on, or no longer.
-    Change(bool),
+    GuestMembership(bool),
     /// Another notice.
     Other,
 }
@@ -33,39 +33,44 @@ pub struct Group {
 
 /// What one member has heard, by the places in the group.
 #[derive(Clone, Debug, Default)]
-pub struct Log(BTreeMap<u64, Heard>);
+pub struct Log(BTreeMap<u64, LogEntry>);
 
 impl Group {
     /// Adds an entry of a member's queue to his log, if it belongs to this group.
     ///
     /// # Errors
     /// When the entry comes twice or out of order, or is not what a group passes on.
-    pub fn note(&self, log: &mut Log, envelope: Envelope) -> Result<()> {
+    pub fn record(&self, log: &mut Log, envelope: Envelope) -> Result<()> {
         if envelope.group != self.address {
             return Ok(());
         }
-        let place = envelope.message_ref.context("no place in the group")?.seq;
+        let seq = envelope.message_ref.context("no place in the group")?.seq;
         let last = log.0.last_key_value().map_or(0, |(last, _)| *last);
-        ensure!(place > last, "place {place} came after {last}");
-        log.0.insert(place, self.heard(envelope)?);
+        ensure!(seq > last, "place {seq} came after {last}");
+        log.0.insert(seq, self.parse_entry(envelope)?);
         Ok(())
     }
 
-    fn heard(&self, envelope: Envelope) -> Result<Heard> {
+    fn parse_entry(&self, envelope: Envelope) -> Result<LogEntry> {
         if !envelope.from.is_empty() {
             let (from, id) = (envelope.from, envelope.id);
-            return Ok(Heard::Message { from, id });
+            return Ok(LogEntry::Message { from, id });
         }
         let Some(notice::Notice::GroupChanged(change)) = Notice::decode(envelope.body)?.notice
         else {
             bail!("a group passes on a notice of something else");
         };
-        let has = |users: &[String]| users.contains(&self.guest);
-        Ok(match (has(&change.added), has(&change.removed)) {
-            (true, _) => Heard::Change(true),
-            (_, true) => Heard::Change(false),
-            _ => Heard::Other,
-        })
+        let contains_guest = |users: &[String]| users.contains(&self.guest);
+        Ok(
+            match (
+                contains_guest(&change.added),
+                contains_guest(&change.removed),
+            ) {
+                (true, _) => LogEntry::GuestMembership(true),
+                (_, true) => LogEntry::GuestMembership(false),
+                _ => LogEntry::Other,
+            },
+        )
     }
 
     /// Compares the logs of the writers, in their order, and of the guest. `sent` has the ids of all accepted messages by their
@@ -77,41 +82,44 @@ impl Group {
     pub fn check(&self, sent: &BTreeMap<u64, String>, logs: &[Log], guest: &Log) -> Result<usize> {
         // Each log lacks only the messages of its owner.
         let mut all = BTreeMap::new();
-        for (place, heard) in logs.iter().flat_map(|log| &log.0) {
-            let known = *all.entry(*place).or_insert(heard);
-            ensure!(known == heard, "place {place} is {known:?} and {heard:?}");
+        for (seq, entry) in logs.iter().flat_map(|log| &log.0) {
+            let existing = *all.entry(*seq).or_insert(entry);
+            ensure!(
+                existing == entry,
+                "place {seq} is {existing:?} and {entry:?}"
+            );
         }
-        for (place, id) in sent {
-            let is_heard =
-                matches!(all.get(place), Some(Heard::Message { id: heard, .. }) if heard == id);
-            ensure!(is_heard, "the message at place {place} is lost: {id}");
+        for (seq, id) in sent {
+            let is_delivered =
+                matches!(all.get(seq), Some(LogEntry::Message { id: entry, .. }) if entry == id);
+            ensure!(is_delivered, "the message at place {seq} is lost: {id}");
         }
-        let places: BTreeSet<u64> = all.keys().chain(guest.0.keys()).copied().collect();
+        let seqs: BTreeSet<u64> = all.keys().chain(guest.0.keys()).copied().collect();
         let (mut is_member, mut changes) = (false, 0);
-        for place in places {
-            let guests = guest.0.get(&place);
-            if let Some(Heard::Change(now)) = guests {
-                (is_member, changes) = (*now, changes + 1);
+        for seq in seqs {
+            let guest_entry = guest.0.get(&seq);
+            if let Some(LogEntry::GuestMembership(joined)) = guest_entry {
+                (is_member, changes) = (*joined, changes + 1);
             }
-            match all.get(&place) {
-                Some(Heard::Change(now)) => ensure!(
-                    is_member == *now,
-                    "place {place}: the others hear that the guest is a member: {now}, and it is otherwise"
+            match all.get(&seq) {
+                Some(LogEntry::GuestMembership(joined)) => ensure!(
+                    is_member == *joined,
+                    "place {seq}: the others hear that the guest is a member: {joined}, and it is otherwise"
                 ),
-                Some(Heard::Message { from, id }) => {
+                Some(LogEntry::Message { from, id }) => {
                     for (log, writer) in logs.iter().zip(&self.writers) {
-                        let has_it = log.0.contains_key(&place);
+                        let received = log.0.contains_key(&seq);
                         ensure!(
-                            has_it != (writer == from),
-                            "{id} of {from} at place {place}: {writer} has it: {has_it}"
+                            received != (writer == from),
+                            "{id} of {from} at place {seq}: {writer} has it: {received}"
                         );
                     }
                     ensure!(
-                        guests.is_some() == is_member,
-                        "{id} of {from} at place {place}: the guest is a member: {is_member}, and it came otherwise"
+                        guest_entry.is_some() == is_member,
+                        "{id} of {from} at place {seq}: the guest is a member: {is_member}, and it came otherwise"
                     );
                 }
-                Some(Heard::Other) | None => {}
+                Some(LogEntry::Other) | None => {}
             }
         }
         Ok(changes)
@@ -132,7 +140,7 @@ mod tests {
         }
     }
 
-    fn at(seq: u64, from: &str) -> Envelope {
+    fn message_at(seq: u64, from: &str) -> Envelope {
         Envelope {
             id: format!("m{seq}"),
             from: from.to_owned(),
@@ -156,56 +164,56 @@ mod tests {
         };
         Envelope {
             body: notice.encode_to_vec().into(),
-            ..at(seq, "")
+            ..message_at(seq, "")
         }
     }
 
     fn log(entries: Vec<Envelope>) -> Log {
         let mut log = Log::default();
         for envelope in entries {
-            group().note(&mut log, envelope).expect("in order");
+            group().record(&mut log, envelope).expect("in order");
         }
         log
     }
 
     /// Ann writes 1, 4 and 6. The guest is a member from 2 to 5, and the others hear at 3 that it has joined.
-    fn heard(guests: &[u64]) -> Result<usize> {
-        let [own, came, left] = [
+    fn check_with_guest_messages(guest_seqs: &[u64]) -> Result<usize> {
+        let [own_notice, joined, left] = [
             change(2, &["eve"], &[]),
             change(3, &["eve"], &[]),
             change(5, &[], &["eve"]),
         ];
         let sent = BTreeMap::from([1, 4, 6].map(|seq| (seq, format!("m{seq}"))));
-        let anns = log(vec![came.clone(), left.clone()]);
-        let bobs = log(vec![
-            at(1, "ann"),
-            came,
-            at(4, "ann"),
+        let ann_log = log(vec![joined.clone(), left.clone()]);
+        let bob_log = log(vec![
+            message_at(1, "ann"),
+            joined,
+            message_at(4, "ann"),
             left.clone(),
-            at(6, "ann"),
+            message_at(6, "ann"),
         ]);
-        let mut entries = vec![own, left];
-        entries.extend(guests.iter().map(|seq| at(*seq, "ann")));
-        entries.sort_by_key(|entry| entry.message_ref.map(|place| place.seq));
-        group().check(&sent, &[anns, bobs], &log(entries))
+        let mut entries = vec![own_notice, left];
+        entries.extend(guest_seqs.iter().map(|seq| message_at(*seq, "ann")));
+        entries.sort_by_key(|entry| entry.message_ref.map(|message_ref| message_ref.seq));
+        group().check(&sent, &[ann_log, bob_log], &log(entries))
     }
 
     #[test]
-    fn the_guest_hears_what_comes_while_he_is_a_member() {
-        assert_eq!(heard(&[4]).ok(), Some(2));
+    fn guest_receives_messages_only_while_member() {
+        assert_eq!(check_with_guest_messages(&[4]).ok(), Some(2));
         for wrong in [&[][..], &[1, 4], &[4, 6]] {
-            assert!(heard(wrong).is_err(), "{wrong:?}");
+            assert!(check_with_guest_messages(wrong).is_err(), "{wrong:?}");
         }
     }
 
     #[test]
-    fn a_repeated_message_is_an_error() {
-        let mut log = log(vec![at(1, "ann")]);
-        assert!(group().note(&mut log, at(1, "ann")).is_err());
+    fn duplicate_message_is_error() {
+        let mut log = log(vec![message_at(1, "ann")]);
+        assert!(group().record(&mut log, message_at(1, "ann")).is_err());
     }
 
     #[test]
-    fn a_message_that_nobody_heard_is_lost() {
+    fn message_received_by_no_member_is_lost() {
         let sent = BTreeMap::from([(1, "m1".to_owned())]);
         let logs = [Log::default(), Log::default()];
         let checked = group().check(&sent, &logs, &Log::default());

@@ -3,118 +3,118 @@
 use std::collections::BTreeMap;
 
 use super::MessageKey;
-use crate::history::{ClientRun, Device, Digest, Event, Place, Record, Tick};
+use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, MessageRef, Record};
 
 /// Line number, which orders cause and effect, and time of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct When {
+pub(super) struct EventTime {
     pub(super) line: usize,
     pub(super) at_us: u64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Facts {
+pub(super) struct HistoryIndex {
     pub(super) messages: BTreeMap<MessageKey, Message>,
-    pub(super) devices: BTreeMap<Device, Life>,
-    pub(super) clients: BTreeMap<ClientRun, Client>,
+    pub(super) devices: BTreeMap<Device, DeviceLifecycle>,
+    pub(super) clients: BTreeMap<ClientId, Client>,
     pub(super) deliveries: Vec<Delivery>,
     /// Acknowledgements, by user.
-    acks: BTreeMap<String, Vec<Mark>>,
+    acks: BTreeMap<String, Vec<CursorUpdate>>,
     /// Requested acknowledgements, by device.
-    asked: BTreeMap<Device, Vec<(ClientRun, Mark)>>,
+    ack_requests: BTreeMap<Device, Vec<(ClientId, CursorUpdate)>>,
     /// The first entry that each device received.
-    first_came: BTreeMap<Device, (When, Place)>,
+    first_delivery: BTreeMap<Device, (EventTime, MessageRef)>,
     /// Acknowledgements known to be committed, by device.
-    committed: BTreeMap<Device, Vec<Mark>>,
+    committed: BTreeMap<Device, Vec<CursorUpdate>>,
     /// Read marks, by reader and sender.
-    reads: BTreeMap<(String, String), Vec<Mark>>,
+    reads: BTreeMap<(String, String), Vec<CursorUpdate>>,
     /// From when on clocks may differ, and by how many milliseconds.
-    clocks_apart: Option<(When, u64)>,
+    clock_skew: Option<(EventTime, u64)>,
     /// Bound of a queue, if the run may reach it.
     queue_entries_max: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Message {
-    pub(super) sends: Vec<Sending>,
-    pub(super) answers: Vec<(When, Answer)>,
+    pub(super) sends: Vec<SendAttempt>,
+    pub(super) responses: Vec<(EventTime, SendOutcome)>,
 }
 
 #[derive(Debug)]
-pub(super) struct Sending {
-    pub(super) when: When,
-    pub(super) client: ClientRun,
+pub(super) struct SendAttempt {
+    pub(super) time: EventTime,
+    pub(super) client: ClientId,
     pub(super) body: Digest,
     pub(super) ttl_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    Accepted(Place),
+pub(super) enum SendOutcome {
+    Accepted(MessageRef),
     Rejected { code: String, retryable: bool },
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Life {
-    pub(super) added: Option<When>,
-    pub(super) removed: Option<When>,
-    pub(super) drained: Option<When>,
+pub(super) struct DeviceLifecycle {
+    pub(super) added: Option<EventTime>,
+    pub(super) removed: Option<EventTime>,
+    pub(super) drained: Option<EventTime>,
 }
 
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) device: Device,
-    pub(super) started: When,
-    pub(super) cursor: Option<Place>,
+    pub(super) started: EventTime,
+    pub(super) cursor: Option<MessageRef>,
     /// In the order in which the client got them. A message that is sent again keeps its first position.
     pub(super) sent: Vec<MessageKey>,
-    pub(super) incoming: Vec<(When, Incoming)>,
-    pub(super) ticks: Vec<(When, MessageKey, Tick)>,
-    pub(super) settled: Option<When>,
+    pub(super) incoming: Vec<(EventTime, Incoming)>,
+    pub(super) receipts: Vec<(EventTime, MessageKey, DeliveryStatus)>,
+    pub(super) settled: Option<EventTime>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Incoming {
-    Entry(Place),
-    Skipped(Place, u64),
+    Entry(MessageRef),
+    Skipped(MessageRef, u64),
 }
 
 /// A cursor that a client moved: requested, or known to be committed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Mark {
-    pub(super) when: When,
-    pub(super) cursor: Place,
+pub(super) struct CursorUpdate {
+    pub(super) time: EventTime,
+    pub(super) cursor: MessageRef,
     pub(super) committed: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Delivery {
-    pub(super) when: When,
-    pub(super) client: ClientRun,
+    pub(super) time: EventTime,
+    pub(super) client: ClientId,
     pub(super) device: Device,
     pub(super) message: MessageKey,
-    pub(super) place: Place,
+    pub(super) message_ref: MessageRef,
     pub(super) body: Digest,
 }
 
-impl Facts {
-    pub(super) fn gather(history: &[Record]) -> Self {
-        let mut facts = Self::default();
+impl HistoryIndex {
+    pub(super) fn build(history: &[Record]) -> Self {
+        let mut index = Self::default();
         for (line, record) in history.iter().enumerate() {
             let at_us = record.at_us;
-            facts.add(When { line, at_us }, &record.event);
+            index.add_event(EventTime { line, at_us }, &record.event);
         }
-        facts.allow_for_clocks();
-        facts
+        index.adjust_for_clock_skew();
+        index
     }
 
-    fn add(&mut self, when: When, event: &Event) {
+    fn add_event(&mut self, time: EventTime, event: &Event) {
         match event {
-            Event::DeviceAdded { device } => self.life(device).added = Some(when),
-            Event::DeviceRemoved { device } => self.life(device).removed = Some(when),
-            Event::Drained { device } => self.life(device).drained = Some(when),
+            Event::DeviceAdded { device } => self.lifecycle_mut(device).added = Some(time),
+            Event::DeviceRemoved { device } => self.lifecycle_mut(device).removed = Some(time),
+            Event::Drained { device } => self.lifecycle_mut(device).drained = Some(time),
             Event::ClocksApart { up_to_ms } => {
-                self.clocks_apart.get_or_insert((when, *up_to_ms));
+                self.clock_skew.get_or_insert((time, *up_to_ms));
             }
             Event::QueueBound { entries } => self.queue_entries_max = Some(*entries),
             Event::Fault { .. }
@@ -128,11 +128,11 @@ impl Facts {
                 device,
                 cursor,
             } => {
-                let run = Client::new(device.clone(), when, *cursor);
-                self.clients.insert(*client, run);
+                let state = Client::new(device.clone(), time, *cursor);
+                self.clients.insert(*client, state);
                 // A client that starts with a cursor acknowledges everything up to it.
                 if let Some(cursor) = cursor {
-                    self.ack(when, *client, *cursor, false);
+                    self.add_ack(time, *client, *cursor, false);
                 }
             }
             Event::Sent {
@@ -143,12 +143,12 @@ impl Facts {
                 ttl_ms,
             } => {
                 let key = self.key(*client, to, id);
-                let sends = &self.message(key.clone()).sends;
+                let sends = &self.message_mut(key.clone()).sends;
                 if sends.iter().all(|send| send.client != *client) {
-                    self.client(*client).sent.push(key.clone());
+                    self.client_mut(*client).sent.push(key.clone());
                 }
-                self.message(key).sends.push(Sending {
-                    when,
+                self.message_mut(key).sends.push(SendAttempt {
+                    time,
                     client: *client,
                     body: body.clone(),
                     ttl_ms: *ttl_ms,
@@ -158,8 +158,8 @@ impl Facts {
                 client,
                 to,
                 id,
-                place,
-            } => self.answer(when, *client, to, id, Answer::Accepted(*place)),
+                place: message_ref,
+            } => self.add_response(time, *client, to, id, SendOutcome::Accepted(*message_ref)),
             Event::Rejected {
                 client,
                 to,
@@ -167,55 +167,55 @@ impl Facts {
                 code,
                 retryable,
             } => {
-                let response = Answer::Rejected {
+                let response = SendOutcome::Rejected {
                     code: code.clone(),
                     retryable: *retryable,
                 };
-                self.answer(when, *client, to, id, response);
+                self.add_response(time, *client, to, id, response);
             }
             Event::Delivered {
                 client,
-                place,
+                place: message_ref,
                 from,
                 id,
                 body,
-            } => self.delivery(when, *client, *place, from, id, body),
+            } => self.add_delivery(time, *client, *message_ref, from, id, body),
             Event::Skipped {
                 client,
                 first,
                 last,
             } => self
-                .client(*client)
+                .client_mut(*client)
                 .incoming
-                .push((when, Incoming::Skipped(*first, *last))),
-            Event::AckCalled { client, cursor } => self.ack(when, *client, *cursor, false),
-            Event::AckCommitted { client, cursor } => self.ack(when, *client, *cursor, true),
+                .push((time, Incoming::Skipped(*first, *last))),
+            Event::AckCalled { client, cursor } => self.add_ack(time, *client, *cursor, false),
+            Event::AckCommitted { client, cursor } => self.add_ack(time, *client, *cursor, true),
             Event::ReadCalled {
                 client,
                 from,
                 cursor,
-            } => self.read(when, *client, from, *cursor, false),
+            } => self.add_read_mark(time, *client, from, *cursor, false),
             Event::ReadCommitted {
                 client,
                 from,
                 cursor,
-            } => self.read(when, *client, from, *cursor, true),
+            } => self.add_read_mark(time, *client, from, *cursor, true),
             Event::Ticked {
                 client,
                 to,
                 id,
-                tick,
+                tick: status,
             } => {
                 let key = self.key(*client, to, id);
-                self.client(*client).ticks.push((when, key, *tick));
+                self.client_mut(*client).receipts.push((time, key, *status));
             }
-            Event::Settled { client } => self.client(*client).settled = Some(when),
+            Event::Settled { client } => self.client_mut(*client).settled = Some(time),
         }
     }
 
     /// Shortens times to live by the allowed difference between clocks.
-    fn allow_for_clocks(&mut self) {
-        let Some((since, apart_ms)) = self.clocks_apart else {
+    fn adjust_for_clock_skew(&mut self) {
+        let Some((since, skew_ms)) = self.clock_skew else {
             return;
         };
         let sends = self
@@ -223,59 +223,66 @@ impl Facts {
             .values_mut()
             .flat_map(|message| &mut message.sends);
         for send in sends {
-            let ends_us = |ttl_ms: u64| send.when.at_us + ttl_ms * 1000;
+            let expires_us = |ttl_ms: u64| send.time.at_us + ttl_ms * 1000;
             if let Some(ttl_ms) = send.ttl_ms
-                && ends_us(ttl_ms) >= since.at_us
+                && expires_us(ttl_ms) >= since.at_us
             {
-                send.ttl_ms = Some(ttl_ms.saturating_sub(apart_ms));
+                send.ttl_ms = Some(ttl_ms.saturating_sub(skew_ms));
             }
         }
     }
 
-    fn life(&mut self, device: &Device) -> &mut Life {
+    fn lifecycle_mut(&mut self, device: &Device) -> &mut DeviceLifecycle {
         self.devices.entry(device.clone()).or_default()
     }
 
     /// A client that acts before it starts is an error of the test that wrote the history, not of the system under test.
-    fn client(&mut self, client: ClientRun) -> &mut Client {
+    fn client_mut(&mut self, client: ClientId) -> &mut Client {
         self.clients
             .get_mut(&client)
             .unwrap_or_else(|| panic!("{client:?} acts in the history before it starts"))
     }
 
-    fn key(&mut self, client: ClientRun, to: &str, id: &str) -> MessageKey {
+    fn key(&mut self, client: ClientId, to: &str, id: &str) -> MessageKey {
         MessageKey {
-            from: self.client(client).device.clone(),
+            from: self.client_mut(client).device.clone(),
             to: to.to_owned(),
             id: id.to_owned(),
         }
     }
 
-    fn message(&mut self, key: MessageKey) -> &mut Message {
+    fn message_mut(&mut self, key: MessageKey) -> &mut Message {
         self.messages.entry(key).or_default()
     }
 
-    fn answer(&mut self, when: When, client: ClientRun, to: &str, id: &str, response: Answer) {
+    fn add_response(
+        &mut self,
+        time: EventTime,
+        client: ClientId,
+        to: &str,
+        id: &str,
+        response: SendOutcome,
+    ) {
         let key = self.key(client, to, id);
-        self.message(key).answers.push((when, response));
+        self.message_mut(key).responses.push((time, response));
     }
 
-    fn delivery(
+    fn add_delivery(
         &mut self,
-        when: When,
-        client: ClientRun,
-        place: Place,
+        time: EventTime,
+        client: ClientId,
+        message_ref: MessageRef,
         from: &Device,
         id: &str,
         body: &Digest,
     ) {
-        let run = self.client(client);
-        run.incoming.push((when, Incoming::Entry(place)));
-        let device = run.device.clone();
-        let first_came = self.first_came.entry(device.clone());
-        first_came.or_insert((when, place));
+        let state = self.client_mut(client);
+        state.incoming.push((time, Incoming::Entry(message_ref)));
+        let device = state.device.clone();
+        let first_delivery = self.first_delivery.entry(device.clone());
+        first_delivery.or_insert((time, message_ref));
         self.deliveries.push(Delivery {
-            when,
+            time,
             client,
             message: MessageKey {
                 from: from.clone(),
@@ -283,136 +290,158 @@ impl Facts {
                 id: id.to_owned(),
             },
             device,
-            place,
+            message_ref,
             body: body.clone(),
         });
     }
 
-    fn ack(&mut self, when: When, client: ClientRun, cursor: Place, committed: bool) {
-        let device = self.client(client).device.clone();
-        let mark = Mark {
-            when,
+    fn add_ack(&mut self, time: EventTime, client: ClientId, cursor: MessageRef, committed: bool) {
+        let device = self.client_mut(client).device.clone();
+        let mark = CursorUpdate {
+            time,
             cursor,
             committed,
         };
-        let of_user = self.acks.entry(device.user.clone());
-        of_user.or_default().push(mark);
-        let asked = self.asked.entry(device.clone()).or_default();
-        asked.push((client, mark));
+        let user_acks = self.acks.entry(device.user.clone());
+        user_acks.or_default().push(mark);
+        let requests = self.ack_requests.entry(device.clone()).or_default();
+        requests.push((client, mark));
         if committed {
             self.committed.entry(device).or_default().push(mark);
         }
     }
 
-    fn read(&mut self, when: When, client: ClientRun, from: &str, cursor: Place, committed: bool) {
-        let reader = self.client(client).device.user.clone();
+    fn add_read_mark(
+        &mut self,
+        time: EventTime,
+        client: ClientId,
+        from: &str,
+        cursor: MessageRef,
+        committed: bool,
+    ) {
+        let reader = self.client_mut(client).device.user.clone();
         let marks = self.reads.entry((reader, from.to_owned())).or_default();
-        marks.push(Mark {
-            when,
+        marks.push(CursorUpdate {
+            time,
             cursor,
             committed,
         });
     }
 
     /// Acknowledgements by all devices of a user.
-    pub(super) fn acks(&self, user: &str) -> impl Iterator<Item = Mark> + '_ {
+    pub(super) fn acks(&self, user: &str) -> impl Iterator<Item = CursorUpdate> + '_ {
         self.acks.get(user).into_iter().flatten().copied()
     }
 
     /// Whether another client of the device requested the acknowledgement of a place before.
-    pub(super) fn another_asked(
+    pub(super) fn acked_by_other_client(
         &self,
         device: &Device,
-        client: ClientRun,
-        place: Place,
-        before: When,
+        client: ClientId,
+        message_ref: MessageRef,
+        before: EventTime,
     ) -> bool {
-        let mut asked = self.asked.get(device).into_iter().flatten();
-        asked.any(|(by, mark)| *by != client && mark.when < before && mark.covers(place))
+        let mut requests = self.ack_requests.get(device).into_iter().flatten();
+        requests.any(|(requester, mark)| {
+            *requester != client && mark.time < before && mark.covers(message_ref)
+        })
     }
 
     /// The furthest place that other clients of the device had requested to acknowledge. Without such a request: the place
     /// before the first entry that the device received.
-    pub(super) fn furthest(
+    pub(super) fn resume_point(
         &self,
         device: &Device,
-        client: ClientRun,
-        before: When,
-    ) -> Option<Place> {
-        let asked = self.asked.get(device).into_iter().flatten();
-        let asked = asked.filter(|(by, mark)| *by != client && mark.when < before);
+        client: ClientId,
+        before: EventTime,
+    ) -> Option<MessageRef> {
+        let requests = self.ack_requests.get(device).into_iter().flatten();
+        let requests =
+            requests.filter(|(requester, mark)| *requester != client && mark.time < before);
         let first = || {
-            let came = self.first_came.get(device);
-            let (_, place) = came.filter(|(when, _)| *when < before)?;
-            let seq = place.seq.checked_sub(1)?;
-            Some(Place { seq, ..*place })
+            let first_delivery = self.first_delivery.get(device);
+            let (_, message_ref) = first_delivery.filter(|(time, _)| *time < before)?;
+            let seq = message_ref.seq.checked_sub(1)?;
+            Some(MessageRef {
+                seq,
+                ..*message_ref
+            })
         };
-        asked.map(|(_, mark)| mark.cursor).max().or_else(first)
+        requests.map(|(_, mark)| mark.cursor).max().or_else(first)
     }
 
     /// Whether the device's acknowledgement of a place was committed before.
-    pub(super) fn is_committed(&self, device: &Device, place: Place, before: When) -> bool {
+    pub(super) fn is_committed(
+        &self,
+        device: &Device,
+        message_ref: MessageRef,
+        before: EventTime,
+    ) -> bool {
         let mut marks = self.committed.get(device).into_iter().flatten();
-        marks.any(|mark| mark.when < before && mark.covers(place))
+        marks.any(|mark| mark.time < before && mark.covers(message_ref))
     }
 
     /// Whether an entry may be missing at a device: the device was told so, another device had acknowledged the entry
     /// before, and there were enough messages to fill the queue.
-    pub(super) fn gave_way(&self, device: &Device, place: Place) -> bool {
+    pub(super) fn was_evicted(&self, device: &Device, message_ref: MessageRef) -> bool {
         let Some(max) = self.queue_entries_max else {
             return false;
         };
-        let Some(told) = self.told_skipped(device, place) else {
+        let Some(reported_at) = self.skip_reported_at(device, message_ref) else {
             return false;
         };
-        let mut others = self.asked.iter().filter(|(other, _)| {
+        let mut others = self.ack_requests.iter().filter(|(other, _)| {
             let same_user = other.user == device.user;
             same_user && *other != device
         });
-        let had = others.any(|(_, marks)| {
+        let acked_elsewhere = others.any(|(_, marks)| {
             let mut marks = marks.iter();
-            marks.any(|(_, mark)| mark.when < told && mark.covers(place))
+            marks.any(|(_, mark)| mark.time < reported_at && mark.covers(message_ref))
         });
         // A sender's share is used up when half of the queue is taken.
-        had && self.messages_before(&device.user, told) >= max / 2
+        acked_elsewhere && self.messages_before(&device.user, reported_at) >= max / 2
     }
 
-    fn told_skipped(&self, device: &Device, place: Place) -> Option<When> {
+    fn skip_reported_at(&self, device: &Device, message_ref: MessageRef) -> Option<EventTime> {
         let own = self.clients.values().filter(|c| c.device == *device);
         let mut incoming = own.flat_map(|client| &client.incoming);
-        incoming.find_map(|(when, incoming)| match incoming {
+        incoming.find_map(|(time, incoming)| match incoming {
             Incoming::Skipped(first, last) => {
-                let same_queue = first.incarnation == place.incarnation;
-                let is_told = same_queue && (first.seq..=*last).contains(&place.seq);
-                is_told.then_some(*when)
+                let same_queue = first.incarnation == message_ref.incarnation;
+                let is_covered = same_queue && (first.seq..=*last).contains(&message_ref.seq);
+                is_covered.then_some(*time)
             }
             Incoming::Entry(_) => None,
         })
     }
 
     /// Maximum number of messages to a user that may have been accepted before.
-    fn messages_before(&self, user: &str, before: When) -> u64 {
+    fn messages_before(&self, user: &str, before: EventTime) -> u64 {
         let to_user = self.messages.iter().filter(|(key, _)| key.to == user);
         let sent = to_user.filter(|(_, message)| message.first_sent().is_some_and(|s| s < before));
         sent.count() as u64
     }
 
     /// Read marks of a user for messages from `sender`.
-    pub(super) fn reads(&self, user: &str, sender: &str) -> impl Iterator<Item = Mark> + '_ {
+    pub(super) fn reads(
+        &self,
+        user: &str,
+        sender: &str,
+    ) -> impl Iterator<Item = CursorUpdate> + '_ {
         let key = (user.to_owned(), sender.to_owned());
         self.reads.get(&key).into_iter().flatten().copied()
     }
 }
 
 impl Client {
-    fn new(device: Device, started: When, cursor: Option<Place>) -> Self {
+    fn new(device: Device, started: EventTime, cursor: Option<MessageRef>) -> Self {
         Self {
             device,
             started,
             cursor,
             sent: Vec::new(),
             incoming: Vec::new(),
-            ticks: Vec::new(),
+            receipts: Vec::new(),
             settled: None,
         }
     }
@@ -420,42 +449,42 @@ impl Client {
 
 impl Message {
     /// The place in the first acceptance.
-    pub(super) fn accepted(&self) -> Option<(When, Place)> {
-        self.answers
+    pub(super) fn accepted(&self) -> Option<(EventTime, MessageRef)> {
+        self.responses
             .iter()
-            .find_map(|(when, response)| match response {
-                Answer::Accepted(place) => Some((*when, *place)),
-                Answer::Rejected { .. } => None,
+            .find_map(|(time, response)| match response {
+                SendOutcome::Accepted(message_ref) => Some((*time, *message_ref)),
+                SendOutcome::Rejected { .. } => None,
             })
     }
 
     /// `NOT_FOUND` is not final: the message may be accepted once the recipient has an account.
-    pub(super) fn rejected_for_good(&self) -> bool {
+    pub(super) fn is_permanently_rejected(&self) -> bool {
         let is_accepted = self.accepted().is_some();
-        let mut responses = self.answers.iter();
+        let mut responses = self.responses.iter();
         responses.any(|(_, response)| match response {
-            Answer::Rejected { code, retryable } => {
+            SendOutcome::Rejected { code, retryable } => {
                 !(*retryable || is_accepted && code == "NOT_FOUND")
             }
-            Answer::Accepted(_) => false,
+            SendOutcome::Accepted(_) => false,
         })
     }
 
-    pub(super) fn first_sent(&self) -> Option<When> {
-        self.sends.first().map(|send| send.when)
+    pub(super) fn first_sent(&self) -> Option<EventTime> {
+        self.sends.first().map(|send| send.time)
     }
 
     /// Whether the time to live may have ended by then. Without a time to live, a message outlasts any history.
     pub(super) fn may_have_expired(&self, at_us: u64) -> bool {
         self.sends.iter().any(|send| {
             send.ttl_ms
-                .is_some_and(|ttl_ms| send.when.at_us + ttl_ms * 1000 <= at_us)
+                .is_some_and(|ttl_ms| send.time.at_us + ttl_ms * 1000 <= at_us)
         })
     }
 }
 
-impl Mark {
-    pub(super) fn covers(&self, place: Place) -> bool {
-        self.cursor.incarnation == place.incarnation && self.cursor.seq >= place.seq
+impl CursorUpdate {
+    pub(super) fn covers(&self, message_ref: MessageRef) -> bool {
+        self.cursor.incarnation == message_ref.incarnation && self.cursor.seq >= message_ref.seq
     }
 }

@@ -19,9 +19,9 @@ mod tests;
 
 use std::fmt;
 
-use history_index::Facts;
+use history_index::HistoryIndex;
 
-use crate::history::{ClientRun, Device, Place, Record, Tick};
+use crate::history::{ClientId, DeliveryStatus, Device, MessageRef, Record};
 
 /// Identifies a message. Ids are unique within (sender device, recipient).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,13 +55,13 @@ pub enum Violation {
     },
     /// Two messages had the same place in a queue, so the first one was taken back.
     #[error("place reused: {message} is at {place}, where {first} was before")]
-    PlaceReused {
+    SeqReused {
         /// The later message.
         message: MessageKey,
         /// The earlier message.
         first: MessageKey,
         /// Their place.
-        place: Place,
+        place: MessageRef,
     },
     /// A device received a message that no client sent.
     #[error("never sent: {device} received {message}")]
@@ -73,7 +73,7 @@ pub enum Violation {
     },
     /// The message was delivered although its sender got a final rejection.
     #[error("delivered after a final rejection: {device} received {message}")]
-    RejectedYetDelivered {
+    DeliveredAfterRejection {
         /// The message.
         message: MessageKey,
         /// The device that received it.
@@ -95,14 +95,14 @@ pub enum Violation {
         /// The device that received it.
         device: Device,
         /// Its place the first time.
-        first: Place,
+        first: MessageRef,
         /// Its place the second time.
-        again: Place,
+        again: MessageRef,
     },
     /// An entry was delivered again although the device's acknowledgement of it had been committed before the client
     /// started.
     #[error("came back: {device} received {message} again after its acknowledgement was committed")]
-    CameBack {
+    Redelivered {
         /// The message.
         message: MessageKey,
         /// The device that received it.
@@ -114,9 +114,9 @@ pub enum Violation {
         /// The device that received them.
         device: Device,
         /// The entry that arrived first.
-        first: Place,
+        first: MessageRef,
         /// The entry that arrived next.
-        then: Place,
+        then: MessageRef,
     },
     /// Sequence numbers are missing between two entries, and the client was not told that they were skipped.
     #[error("gap: {device} received the entry at {then} right after the entry at {first}")]
@@ -124,9 +124,9 @@ pub enum Violation {
         /// The device that received them.
         device: Device,
         /// The last entry before the gap.
-        first: Place,
+        first: MessageRef,
         /// The first entry after the gap.
-        then: Place,
+        then: MessageRef,
     },
     /// Messages of one client in one conversation changed their order.
     #[error(
@@ -150,7 +150,7 @@ pub enum Violation {
     },
     /// One id got two different final answers.
     #[error("two answers: {message} was answered with {first}, then with {then}")]
-    TwoAnswers {
+    ConflictingResponses {
         /// The message.
         message: MessageKey,
         /// The first answer.
@@ -170,69 +170,69 @@ pub enum Violation {
     },
     /// A tick without an event that justifies it.
     #[error("tick without cause: {client:?} was told that {message} is {tick:?}")]
-    TickWithoutCause {
+    ReceiptWithoutCause {
         /// The message.
         message: MessageKey,
         /// The tick.
-        tick: Tick,
+        tick: DeliveryStatus,
         /// The client that received the tick.
-        client: ClientRun,
+        client: ClientId,
     },
     /// The sender waited and did not get the tick.
     #[error("tick missing: {message} is {tick:?}, but {client:?} was not told")]
-    TickMissing {
+    ReceiptMissing {
         /// The message.
         message: MessageKey,
         /// The missing tick.
-        tick: Tick,
+        tick: DeliveryStatus,
         /// The client that waited.
-        client: ClientRun,
+        client: ClientId,
     },
     /// A tick reported less progress than an earlier one.
     #[error("tick went back: {client:?} was told that {message} is {first:?}, then {then:?}")]
-    TickBack {
+    StatusRegressed {
         /// The message.
         message: MessageKey,
         /// The earlier tick.
-        first: Tick,
+        first: DeliveryStatus,
         /// The later tick.
-        then: Tick,
+        then: DeliveryStatus,
         /// The client that received the ticks.
-        client: ClientRun,
+        client: ClientId,
     },
 }
 
 /// The subject of a violation.
 #[derive(Clone, Copy, Debug)]
-pub enum About<'a> {
+pub enum Subject<'a> {
     /// A message.
     Message(&'a MessageKey),
     /// A place in the queue, as a device received it.
-    Place(&'a Device, Place),
+    Entry(&'a Device, MessageRef),
 }
 
 impl Violation {
     /// The subject, to find the related events in the history.
     #[must_use]
-    pub fn about(&self) -> About<'_> {
+    pub fn subject(&self) -> Subject<'_> {
         match self {
             Self::Lost { message, .. }
             | Self::RemovedEarly { message, .. }
-            | Self::PlaceReused { message, .. }
+            | Self::SeqReused { message, .. }
             | Self::NeverSent { message, .. }
-            | Self::RejectedYetDelivered { message, .. }
+            | Self::DeliveredAfterRejection { message, .. }
             | Self::BodyChanged { message, .. }
             | Self::Duplicated { message, .. }
-            | Self::CameBack { message, .. }
+            | Self::Redelivered { message, .. }
             | Self::OutOfOrder { later: message, .. }
             | Self::Gap { message, .. }
-            | Self::TwoAnswers { message, .. }
+            | Self::ConflictingResponses { message, .. }
             | Self::WrongError { message, .. }
-            | Self::TickWithoutCause { message, .. }
-            | Self::TickMissing { message, .. }
-            | Self::TickBack { message, .. } => About::Message(message),
+            | Self::ReceiptWithoutCause { message, .. }
+            | Self::ReceiptMissing { message, .. }
+            | Self::StatusRegressed { message, .. } => Subject::Message(message),
             Self::QueueOutOfOrder { device, then, .. } | Self::QueueGap { device, then, .. } => {
-                About::Place(device, *then)
+                Subject::Entry(device, *then)
             }
         }
     }
@@ -241,12 +241,12 @@ impl Violation {
 /// All violations in a history.
 #[must_use]
 pub fn check(history: &[Record]) -> Vec<Violation> {
-    let facts = Facts::gather(history);
-    let mut found = delivery::check(&facts);
-    found.extend(order::check(&facts));
-    found.extend(receipts::check(&facts));
-    found.extend(responses::check(&facts));
-    found
+    let index = HistoryIndex::build(history);
+    let mut violations = delivery::check(&index);
+    violations.extend(order::check(&index));
+    violations.extend(receipts::check(&index));
+    violations.extend(responses::check(&index));
+    violations
 }
 
 impl fmt::Display for MessageKey {
@@ -261,7 +261,7 @@ impl fmt::Display for Device {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for MessageRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.incarnation, self.seq)
     }

@@ -2,28 +2,34 @@
 
 use std::collections::BTreeMap;
 
-use super::history_index::{Client, Facts, Incoming, Message};
+use super::history_index::{Client, HistoryIndex, Incoming, Message};
 use super::{MessageKey, Violation, delivery};
-use crate::history::{ClientRun, Device, Place};
+use crate::history::{ClientId, Device, MessageRef};
 
-pub(super) fn check(facts: &Facts) -> Vec<Violation> {
-    let mut found: Vec<Violation> = facts
+pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
+    let mut violations: Vec<Violation> = index
         .clients
         .iter()
-        .flat_map(|(run, client)| queue(facts, *run, client))
+        .flat_map(|(client_id, client)| check_queue(index, *client_id, client))
         .collect();
-    let places = places(facts);
-    for client in facts.clients.values() {
-        for conversation in conversations(facts, client) {
-            found.extend(answered_in_order(facts, &conversation));
+    let refs = first_refs(index);
+    for client in index.clients.values() {
+        for conversation in conversations(index, client) {
+            violations.extend(check_accept_order(index, &conversation));
             let recipient = conversation.first().map(|key| key.to.as_str());
-            let his = |(device, _): &(&&Device, _)| Some(device.user.as_str()) == recipient;
-            for (device, at_device) in places.iter().filter(his) {
-                found.extend(delivered_in_order(facts, &conversation, device, at_device));
+            let is_recipient =
+                |(device, _): &(&&Device, _)| Some(device.user.as_str()) == recipient;
+            for (device, device_refs) in refs.iter().filter(is_recipient) {
+                violations.extend(check_delivery_order(
+                    index,
+                    &conversation,
+                    device,
+                    device_refs,
+                ));
             }
         }
     }
-    found
+    violations
 }
 
 /// Checks that the sequence numbers that one client receives rise by one.
@@ -31,37 +37,40 @@ pub(super) fn check(facts: &Facts) -> Vec<Violation> {
 /// Two gaps are allowed: ranges that the client was told are skipped, and entries that an earlier client of the device
 /// acknowledged, perhaps not yet committed. Without a cursor, a client must start at most one entry after the furthest
 /// acknowledgement that the device has requested: other entries must be delivered again.
-fn queue(facts: &Facts, run: ClientRun, client: &Client) -> Vec<Violation> {
-    let mut found = Vec::new();
+fn check_queue(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let mut last = client.cursor;
-    for (when, incoming) in &client.incoming {
+    for (time, incoming) in &client.incoming {
         let (first, end) = match *incoming {
-            Incoming::Entry(place) => (place, place),
-            Incoming::Skipped(first, seq) => (first, Place { seq, ..first }),
+            Incoming::Entry(message_ref) => (message_ref, message_ref),
+            Incoming::Skipped(first, seq) => (first, MessageRef { seq, ..first }),
         };
         if last.is_none()
-            && let Some(floor) = facts.furthest(&client.device, run, *when)
+            && let Some(floor) = index.resume_point(&client.device, client_id, *time)
         {
-            let wrong = step(&client.device, floor, first);
-            found.extend(wrong.filter(|wrong| matches!(wrong, Violation::QueueGap { .. })));
+            let violation = check_successor(&client.device, floor, first);
+            violations.extend(
+                violation.filter(|violation| matches!(violation, Violation::QueueGap { .. })),
+            );
         }
         if let Some(last) = last {
-            let jumped = Place {
+            let last_skipped = MessageRef {
                 seq: first.seq.saturating_sub(1),
                 ..first
             };
-            let had = || facts.another_asked(&client.device, run, jumped, *when);
-            let wrong = step(&client.device, last, first);
-            found.extend(
-                wrong.filter(|wrong| !matches!(wrong, Violation::QueueGap { .. } if had())),
-            );
+            let was_acked =
+                || index.acked_by_other_client(&client.device, client_id, last_skipped, *time);
+            let violation = check_successor(&client.device, last, first);
+            violations.extend(violation.filter(
+                |violation| !matches!(violation, Violation::QueueGap { .. } if was_acked()),
+            ));
         }
         last = Some(last.map_or(end, |last| last.max(end)));
     }
-    found
+    violations
 }
 
-fn step(device: &Device, first: Place, then: Place) -> Option<Violation> {
+fn check_successor(device: &Device, first: MessageRef, then: MessageRef) -> Option<Violation> {
     let device = device.clone();
     // The same place twice is a duplicate, which `delivery` reports.
     if then < first {
@@ -80,83 +89,86 @@ fn step(device: &Device, first: Place, then: Place) -> Option<Violation> {
 }
 
 /// The first place of each message, by device.
-fn places(facts: &Facts) -> BTreeMap<&Device, BTreeMap<&MessageKey, Place>> {
-    let mut places: BTreeMap<&Device, BTreeMap<&MessageKey, Place>> = BTreeMap::new();
-    for delivery in &facts.deliveries {
-        places
-            .entry(&delivery.device)
+fn first_refs(index: &HistoryIndex) -> BTreeMap<&Device, BTreeMap<&MessageKey, MessageRef>> {
+    let mut refs: BTreeMap<&Device, BTreeMap<&MessageKey, MessageRef>> = BTreeMap::new();
+    for delivery in &index.deliveries {
+        refs.entry(&delivery.device)
             .or_default()
             .entry(&delivery.message)
-            .or_insert(delivery.place);
+            .or_insert(delivery.message_ref);
     }
-    places
+    refs
 }
 
 type Conversation<'a> = Vec<&'a MessageKey>;
 
 /// Messages that only this client sent, by recipient, in its order. A message that two clients sent under one id has no
 /// defined order.
-fn conversations<'a>(facts: &'a Facts, client: &'a Client) -> Vec<Conversation<'a>> {
+fn conversations<'a>(index: &'a HistoryIndex, client: &'a Client) -> Vec<Conversation<'a>> {
     let mut conversations: BTreeMap<&str, Conversation<'_>> = BTreeMap::new();
     for key in &client.sent {
-        if sent_by_one(&facts.messages[key]) {
+        if has_single_sender(&index.messages[key]) {
             conversations.entry(&key.to).or_default().push(key);
         }
     }
     conversations.into_values().collect()
 }
 
-fn sent_by_one(message: &Message) -> bool {
+fn has_single_sender(message: &Message) -> bool {
     let mut clients = message.sends.iter().map(|send| send.client);
     let first = clients.next();
     clients.all(|client| Some(client) == first)
 }
 
-fn answered_in_order(facts: &Facts, conversation: &[&MessageKey]) -> Vec<Violation> {
-    let placed = conversation.iter().filter_map(|&key| {
-        let (_, place) = facts.messages[key].accepted()?;
-        Some((key, place))
+fn check_accept_order(index: &HistoryIndex, conversation: &[&MessageKey]) -> Vec<Violation> {
+    let with_refs = conversation.iter().filter_map(|&key| {
+        let (_, message_ref) = index.messages[key].accepted()?;
+        Some((key, message_ref))
     });
-    descents(placed)
+    find_inversions(with_refs)
 }
 
-fn delivered_in_order(
-    facts: &Facts,
+fn check_delivery_order(
+    index: &HistoryIndex,
     conversation: &[&MessageKey],
     device: &Device,
-    places: &BTreeMap<&MessageKey, Place>,
+    refs: &BTreeMap<&MessageKey, MessageRef>,
 ) -> Vec<Violation> {
-    let came = |key: &&MessageKey| places.contains_key(*key);
+    let was_received = |key: &&MessageKey| refs.contains_key(*key);
     let (Some(first), Some(last)) = (
-        conversation.iter().position(came),
-        conversation.iter().rposition(came),
+        conversation.iter().position(was_received),
+        conversation.iter().rposition(was_received),
     ) else {
         return Vec::new();
     };
-    let mut found = descents(
+    let mut violations = find_inversions(
         conversation[first..=last]
             .iter()
-            .filter_map(|&key| Some((key, *places.get(key)?))),
+            .filter_map(|&key| Some((key, *refs.get(key)?))),
     );
     let missing = conversation[first..=last].iter().filter(|key| {
-        let message = &facts.messages[**key];
-        !came(key) && !excused(message) && !delivery::gave_way(facts, message, device)
+        let message = &index.messages[**key];
+        !was_received(key)
+            && !may_be_missing(message)
+            && !delivery::was_evicted(index, message, device)
     });
-    found.extend(missing.map(|&key| Violation::Gap {
+    violations.extend(missing.map(|&key| Violation::Gap {
         message: key.clone(),
         device: device.clone(),
     }));
-    found
+    violations
 }
 
-fn excused(message: &Message) -> bool {
-    message.rejected_for_good() || message.may_have_expired(u64::MAX)
+fn may_be_missing(message: &Message) -> bool {
+    message.is_permanently_rejected() || message.may_have_expired(u64::MAX)
 }
 
 /// Neighbours with descending places.
-fn descents<'a>(placed: impl Iterator<Item = (&'a MessageKey, Place)>) -> Vec<Violation> {
-    let placed: Vec<_> = placed.collect();
-    placed
+fn find_inversions<'a>(
+    with_refs: impl Iterator<Item = (&'a MessageKey, MessageRef)>,
+) -> Vec<Violation> {
+    let with_refs: Vec<_> = with_refs.collect();
+    with_refs
         .windows(2)
         .filter(|pair| pair[1].1 < pair[0].1)
         .map(|pair| Violation::OutOfOrder {

@@ -2,116 +2,144 @@
 
 use std::collections::BTreeMap;
 
-use super::history_index::{Client, Facts, Mark, Message, When};
+use super::history_index::{Client, CursorUpdate, EventTime, HistoryIndex, Message};
 use super::{MessageKey, Violation};
-use crate::history::{ClientRun, Place, Tick};
+use crate::history::{ClientId, DeliveryStatus, MessageRef};
 
-pub(super) fn check(facts: &Facts) -> Vec<Violation> {
-    let mut found = Vec::new();
-    for (run, client) in &facts.clients {
-        found.extend(caused(facts, *run, client));
-        found.extend(forward(*run, client));
-        found.extend(owed(facts, *run, client));
+pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for (client_id, client) in &index.clients {
+        violations.extend(check_causality(index, *client_id, client));
+        violations.extend(check_monotonic(*client_id, client));
+        violations.extend(check_complete(index, *client_id, client));
     }
-    found
+    violations
 }
 
-fn caused(facts: &Facts, run: ClientRun, client: &Client) -> Vec<Violation> {
-    let baseless = client
-        .ticks
+fn check_causality(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
+    let unexpected = client
+        .receipts
         .iter()
-        .filter(|(when, key, tick)| !has_cause(facts, *when, key, *tick));
-    baseless
-        .map(|(_, key, tick)| Violation::TickWithoutCause {
+        .filter(|(time, key, status)| !has_cause(index, *time, key, *status));
+    unexpected
+        .map(|(_, key, status)| Violation::ReceiptWithoutCause {
             message: key.clone(),
-            tick: *tick,
-            client: run,
+            tick: *status,
+            client: client_id,
         })
         .collect()
 }
 
-fn has_cause(facts: &Facts, when: When, key: &MessageKey, tick: Tick) -> bool {
-    let Some(message) = facts.messages.get(key) else {
+fn has_cause(
+    index: &HistoryIndex,
+    time: EventTime,
+    key: &MessageKey,
+    status: DeliveryStatus,
+) -> bool {
+    let Some(message) = index.messages.get(key) else {
         return false;
     };
-    let Some((_, place)) = message.accepted() else {
+    let Some((_, message_ref)) = message.accepted() else {
         return false;
     };
-    let before = |mark: Mark| mark.when < when && mark.covers(place);
-    match tick {
-        Tick::Accepted => true,
-        Tick::Delivered => facts.acks(&key.to).any(before),
-        Tick::Read => facts.reads(&key.to, &key.from.user).any(before),
-        Tick::Expired => {
-            message.may_have_expired(when.at_us) && !kept_in_time(facts, key, message, place)
+    let before = |mark: CursorUpdate| mark.time < time && mark.covers(message_ref);
+    match status {
+        DeliveryStatus::Accepted => true,
+        DeliveryStatus::Delivered => index.acks(&key.to).any(before),
+        DeliveryStatus::Read => index.reads(&key.to, &key.from.user).any(before),
+        DeliveryStatus::Expired => {
+            message.may_have_expired(time.at_us)
+                && !acked_before_expiry(index, key, message, message_ref)
         }
     }
 }
 
 /// Whether an acknowledgement was committed before the message could expire.
-fn kept_in_time(facts: &Facts, key: &MessageKey, message: &Message, place: Place) -> bool {
-    let mut acks = facts.acks(&key.to);
-    acks.any(|ack| ack.committed && ack.covers(place) && !message.may_have_expired(ack.when.at_us))
+fn acked_before_expiry(
+    index: &HistoryIndex,
+    key: &MessageKey,
+    message: &Message,
+    message_ref: MessageRef,
+) -> bool {
+    let mut acks = index.acks(&key.to);
+    acks.any(|ack| {
+        ack.committed && ack.covers(message_ref) && !message.may_have_expired(ack.time.at_us)
+    })
 }
 
-fn forward(run: ClientRun, client: &Client) -> Vec<Violation> {
-    let mut furthest: BTreeMap<&MessageKey, Tick> = BTreeMap::new();
-    let mut found = Vec::new();
-    for (_, key, tick) in &client.ticks {
-        let first = *furthest.entry(key).or_insert(*tick);
-        let settled = matches!((first, tick), (Tick::Read | Tick::Delivered, Tick::Expired));
-        if *tick < first || settled {
-            found.push(Violation::TickBack {
+fn check_monotonic(client_id: ClientId, client: &Client) -> Vec<Violation> {
+    let mut highest: BTreeMap<&MessageKey, DeliveryStatus> = BTreeMap::new();
+    let mut violations = Vec::new();
+    for (_, key, status) in &client.receipts {
+        let first = *highest.entry(key).or_insert(*status);
+        let expired_after_delivery = matches!(
+            (first, status),
+            (
+                DeliveryStatus::Read | DeliveryStatus::Delivered,
+                DeliveryStatus::Expired
+            )
+        );
+        if *status < first || expired_after_delivery {
+            violations.push(Violation::StatusRegressed {
                 message: key.clone(),
                 first,
-                then: *tick,
-                client: run,
+                then: *status,
+                client: client_id,
             });
         }
-        furthest.insert(key, first.max(*tick));
+        highest.insert(key, first.max(*status));
     }
-    found
+    violations
 }
 
 /// Checks that a client which waited until the end knows everything that was committed before.
-fn owed(facts: &Facts, run: ClientRun, client: &Client) -> Vec<Violation> {
+fn check_complete(index: &HistoryIndex, client_id: ClientId, client: &Client) -> Vec<Violation> {
     let Some(settled) = client.settled else {
         return Vec::new();
     };
-    let mut furthest: BTreeMap<&MessageKey, Tick> = BTreeMap::new();
-    for (_, key, tick) in &client.ticks {
-        let known = furthest.entry(key).or_insert(*tick);
-        *known = (*known).max(*tick);
+    let mut highest: BTreeMap<&MessageKey, DeliveryStatus> = BTreeMap::new();
+    for (_, key, status) in &client.receipts {
+        let reported = highest.entry(key).or_insert(*status);
+        *reported = (*reported).max(*status);
     }
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     for key in &client.sent {
-        let Some((_, place)) = facts.messages[key].accepted() else {
+        let Some((_, message_ref)) = index.messages[key].accepted() else {
             continue;
         };
-        let known = furthest.get(key).copied().unwrap_or(Tick::Accepted);
-        let due = due(facts, key, place, settled);
-        if known < due {
-            found.push(Violation::TickMissing {
+        let reported = highest
+            .get(key)
+            .copied()
+            .unwrap_or(DeliveryStatus::Accepted);
+        let expected = expected_status(index, key, message_ref, settled);
+        if reported < expected {
+            violations.push(Violation::ReceiptMissing {
                 message: key.clone(),
-                tick: due,
-                client: run,
+                tick: expected,
+                client: client_id,
             });
         }
     }
-    found
+    violations
 }
 
-fn due(facts: &Facts, key: &MessageKey, place: Place, settled: When) -> Tick {
-    let committed = |mark: Mark| mark.committed && mark.when < settled && mark.covers(place);
-    if facts.reads(&key.to, &key.from.user).any(committed) {
-        Tick::Read
-    } else if facts.acks(&key.to).any(committed) {
-        Tick::Delivered
-    } else if facts.messages[key].may_have_expired(settled.at_us)
-        && !facts.acks(&key.to).any(|mark| mark.covers(place))
+fn expected_status(
+    index: &HistoryIndex,
+    key: &MessageKey,
+    message_ref: MessageRef,
+    settled: EventTime,
+) -> DeliveryStatus {
+    let committed =
+        |mark: CursorUpdate| mark.committed && mark.time < settled && mark.covers(message_ref);
+    if index.reads(&key.to, &key.from.user).any(committed) {
+        DeliveryStatus::Read
+    } else if index.acks(&key.to).any(committed) {
+        DeliveryStatus::Delivered
+    } else if index.messages[key].may_have_expired(settled.at_us)
+        && !index.acks(&key.to).any(|mark| mark.covers(message_ref))
     {
-        Tick::Expired
+        DeliveryStatus::Expired
     } else {
-        Tick::Accepted
+        DeliveryStatus::Accepted
     }
 }

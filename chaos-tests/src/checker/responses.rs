@@ -1,10 +1,10 @@
 //! Checks answers: repeated ids get the same answer, and each rejection has a fitting code.
 
-use super::history_index::{Answer, Facts, Message};
+use super::history_index::{HistoryIndex, Message, SendOutcome};
 use super::{MessageKey, Violation};
 
 /// Final rejections of a send: a retry does not help.
-const FINAL: [&str; 10] = [
+const FINAL_CODES: [&str; 10] = [
     "NOT_FOUND",
     "QUEUE_FULL",
     "SENDER_QUOTA",
@@ -18,7 +18,7 @@ const FINAL: [&str; 10] = [
 ];
 
 /// Rejections that ask for a retry under the same id.
-const RETRYABLE: [&str; 8] = [
+const RETRYABLE_CODES: [&str; 8] = [
     "OVERLOADED",
     "DISK_LOW",
     "UNAVAILABLE",
@@ -29,78 +29,78 @@ const RETRYABLE: [&str; 8] = [
     "SLOW_CONSUMER",
 ];
 
-pub(super) fn check(facts: &Facts) -> Vec<Violation> {
-    let mut found = Vec::new();
-    for (key, message) in &facts.messages {
-        found.extend(same(key, message));
-        found.extend(fitting(facts, key, message));
+pub(super) fn check(index: &HistoryIndex) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for (key, message) in &index.messages {
+        violations.extend(check_idempotent(key, message));
+        violations.extend(check_error_codes(index, key, message));
     }
-    found
+    violations
 }
 
-fn same(key: &MessageKey, message: &Message) -> Option<Violation> {
+fn check_idempotent(key: &MessageKey, message: &Message) -> Option<Violation> {
     let mut finals = message
-        .answers
+        .responses
         .iter()
         .map(|(_, response)| response)
         .filter(|response| is_final(response));
     let first = finals.next()?;
     let then = finals.find(|response| *response != first)?;
-    Some(Violation::TwoAnswers {
+    Some(Violation::ConflictingResponses {
         message: key.clone(),
-        first: shown(first),
-        then: shown(then),
+        first: format_response(first),
+        then: format_response(then),
     })
 }
 
 /// `POSITION_TAKEN` refers to an earlier final answer that the server no longer has. `NOT_FOUND` holds only until the
 /// recipient has an account.
-fn is_final(response: &Answer) -> bool {
+fn is_final(response: &SendOutcome) -> bool {
     match response {
-        Answer::Accepted(_) => true,
-        Answer::Rejected { code, retryable } => {
+        SendOutcome::Accepted(_) => true,
+        SendOutcome::Rejected { code, retryable } => {
             !retryable && !["POSITION_TAKEN", "NOT_FOUND"].contains(&code.as_str())
         }
     }
 }
 
-fn shown(response: &Answer) -> String {
+fn format_response(response: &SendOutcome) -> String {
     match response {
-        Answer::Accepted(place) => format!("accepted at {place}"),
-        Answer::Rejected { code, .. } => code.clone(),
+        SendOutcome::Accepted(message_ref) => format!("accepted at {message_ref}"),
+        SendOutcome::Rejected { code, .. } => code.clone(),
     }
 }
 
-fn fitting<'a>(
-    facts: &'a Facts,
+fn check_error_codes<'a>(
+    index: &'a HistoryIndex,
     key: &'a MessageKey,
     message: &'a Message,
 ) -> impl Iterator<Item = Violation> + 'a {
-    message.answers.iter().filter_map(move |(_, response)| {
-        let Answer::Rejected { code, retryable } = response else {
+    message.responses.iter().filter_map(move |(_, response)| {
+        let SendOutcome::Rejected { code, retryable } = response else {
             return None;
         };
-        let why = wrong(facts, key, message, code, *retryable)?;
+        let reason = wrong_code_reason(index, key, message, code, *retryable)?;
         Some(Violation::WrongError {
             message: key.clone(),
             code: code.clone(),
-            why,
+            why: reason,
         })
     })
 }
 
-fn wrong(
-    facts: &Facts,
+fn wrong_code_reason(
+    index: &HistoryIndex,
     key: &MessageKey,
     message: &Message,
     code: &str,
     retryable: bool,
 ) -> Option<&'static str> {
-    if FINAL.contains(&code) {
+    if FINAL_CODES.contains(&code) {
         if retryable {
             return Some("this code is final and was marked retryable");
         }
-    } else if RETRYABLE.contains(&code) {
+    } else if RETRYABLE_CODES.contains(&code) {
         if !retryable {
             return Some("this code is retryable and was marked final");
         }
@@ -108,7 +108,7 @@ fn wrong(
         return Some("a working server never rejects a send with this code");
     }
     match code {
-        "NOT_FOUND" if was_there(facts, key, message) => Some("the recipient existed"),
+        "NOT_FOUND" if recipient_existed(index, key, message) => Some("the recipient existed"),
         // The server remembers ids for longer than any history lasts.
         "ID_TOO_OLD" | "POSITION_TAKEN" => {
             Some("the server must remember ids and answers for days")
@@ -118,9 +118,14 @@ fn wrong(
 }
 
 /// Whether the recipient had a device before the first send, and no device was removed.
-fn was_there(facts: &Facts, key: &MessageKey, message: &Message) -> bool {
-    let lives = facts.devices.iter();
-    let mut lives = lives.filter(|(device, _)| device.user == key.to);
-    let none_removed = lives.clone().all(|(_, life)| life.removed.is_none());
-    none_removed && lives.any(|(_, life)| life.added.is_some() && life.added < message.first_sent())
+fn recipient_existed(index: &HistoryIndex, key: &MessageKey, message: &Message) -> bool {
+    let devices = index.devices.iter();
+    let mut devices = devices.filter(|(device, _)| device.user == key.to);
+    let none_removed = devices
+        .clone()
+        .all(|(_, lifecycle)| lifecycle.removed.is_none());
+    none_removed
+        && devices.any(|(_, lifecycle)| {
+            lifecycle.added.is_some() && lifecycle.added < message.first_sent()
+        })
 }

@@ -8,7 +8,7 @@ const BOB: &str = "+15550002";
 
 /// Ann sends to Bob as client 1. Bob's devices 1 and 2 listen as clients 2 and 3.
 #[derive(Clone)]
-struct Story {
+struct HistoryBuilder {
     events: Vec<(u64, Event)>,
     now_ms: u64,
 }
@@ -18,8 +18,8 @@ fn device(user: &str, device: u32) -> Device {
     Device { user, device }
 }
 
-fn place(seq: u64) -> Place {
-    Place {
+fn entry_ref(seq: u64) -> MessageRef {
+    MessageRef {
         incarnation: 1,
         seq,
     }
@@ -33,23 +33,23 @@ fn key(id: &str) -> MessageKey {
     }
 }
 
-const SENDER: ClientRun = ClientRun(1);
-const FIRST: ClientRun = ClientRun(2);
-const SECOND: ClientRun = ClientRun(3);
+const SENDER: ClientId = ClientId(1);
+const FIRST: ClientId = ClientId(2);
+const SECOND: ClientId = ClientId(3);
 
-impl Story {
+impl HistoryBuilder {
     fn new() -> Self {
-        let mut story = Self {
+        let mut history = Self {
             events: Vec::new(),
             now_ms: 0,
         };
         for device in [device(ANN, 1), device(BOB, 1), device(BOB, 2)] {
-            story.add(Event::DeviceAdded { device });
+            history.add(Event::DeviceAdded { device });
         }
-        story.starts(SENDER, device(ANN, 1), None);
-        story.starts(FIRST, device(BOB, 1), Some(place(0)));
-        story.starts(SECOND, device(BOB, 2), Some(place(0)));
-        story
+        history.start_client(SENDER, device(ANN, 1), None);
+        history.start_client(FIRST, device(BOB, 1), Some(entry_ref(0)));
+        history.start_client(SECOND, device(BOB, 2), Some(entry_ref(0)));
+        history
     }
 
     fn add(&mut self, event: Event) -> &mut Self {
@@ -63,7 +63,12 @@ impl Story {
         self
     }
 
-    fn starts(&mut self, client: ClientRun, device: Device, cursor: Option<Place>) -> &mut Self {
+    fn start_client(
+        &mut self,
+        client: ClientId,
+        device: Device,
+        cursor: Option<MessageRef>,
+    ) -> &mut Self {
         self.add(Event::Started {
             client,
             device,
@@ -71,7 +76,7 @@ impl Story {
         })
     }
 
-    fn sends_ttl(&mut self, id: &str, ttl_ms: Option<u64>) -> &mut Self {
+    fn send_with_ttl(&mut self, id: &str, ttl_ms: Option<u64>) -> &mut Self {
         self.add(Event::Sent {
             client: SENDER,
             to: BOB.to_owned(),
@@ -81,9 +86,9 @@ impl Story {
         })
     }
 
-    fn sends(&mut self, ids: &[&str]) -> &mut Self {
+    fn send(&mut self, ids: &[&str]) -> &mut Self {
         for id in ids {
-            self.sends_ttl(id, None);
+            self.send_with_ttl(id, None);
         }
         self
     }
@@ -93,7 +98,7 @@ impl Story {
             client: SENDER,
             to: BOB.to_owned(),
             id: id.to_owned(),
-            place: place(seq),
+            place: entry_ref(seq),
         })
     }
 
@@ -107,36 +112,36 @@ impl Story {
         })
     }
 
-    fn delivered(&mut self, client: ClientRun, id: &str, seq: u64) -> &mut Self {
+    fn delivered(&mut self, client: ClientId, id: &str, seq: u64) -> &mut Self {
         self.delivered_body(client, id, seq, id)
     }
 
-    fn delivered_body(&mut self, client: ClientRun, id: &str, seq: u64, body: &str) -> &mut Self {
+    fn delivered_body(&mut self, client: ClientId, id: &str, seq: u64, body: &str) -> &mut Self {
         self.add(Event::Delivered {
             client,
-            place: place(seq),
+            place: entry_ref(seq),
             from: device(ANN, 1),
             id: id.to_owned(),
             body: Digest::of(body.as_bytes()),
         })
     }
 
-    fn skipped(&mut self, client: ClientRun, first: u64, last: u64) -> &mut Self {
+    fn skipped(&mut self, client: ClientId, first: u64, last: u64) -> &mut Self {
         self.add(Event::Skipped {
             client,
-            first: place(first),
+            first: entry_ref(first),
             last,
         })
     }
 
-    fn acked(&mut self, client: ClientRun, seq: u64) -> &mut Self {
-        let cursor = place(seq);
+    fn acked(&mut self, client: ClientId, seq: u64) -> &mut Self {
+        let cursor = entry_ref(seq);
         self.add(Event::AckCalled { client, cursor })
             .add(Event::AckCommitted { client, cursor })
     }
 
-    fn read(&mut self, client: ClientRun, seq: u64) -> &mut Self {
-        let cursor = place(seq);
+    fn read(&mut self, client: ClientId, seq: u64) -> &mut Self {
+        let cursor = entry_ref(seq);
         let from = ANN.to_owned();
         self.add(Event::ReadCalled {
             client,
@@ -150,17 +155,17 @@ impl Story {
         })
     }
 
-    fn ticked(&mut self, id: &str, tick: Tick) -> &mut Self {
+    fn receipt(&mut self, id: &str, status: DeliveryStatus) -> &mut Self {
         self.add(Event::Ticked {
             client: SENDER,
             to: BOB.to_owned(),
             id: id.to_owned(),
-            tick,
+            tick: status,
         })
     }
 
     /// Both of Bob's devices have received everything, and Ann has waited for her ticks.
-    fn ends(&mut self) -> &mut Self {
+    fn finish(&mut self) -> &mut Self {
         for device in [device(BOB, 1), device(BOB, 2)] {
             self.add(Event::Drained { device });
         }
@@ -181,168 +186,174 @@ impl Story {
 }
 
 /// One message that is sent, accepted and delivered to both devices.
-fn one() -> Story {
-    let mut story = Story::new();
-    story.sends(&["a"]).accepted("a", 1);
-    story.delivered(FIRST, "a", 1).delivered(SECOND, "a", 1);
-    story
+fn one_delivered_message() -> HistoryBuilder {
+    let mut history = HistoryBuilder::new();
+    history.send(&["a"]).accepted("a", 1);
+    history.delivered(FIRST, "a", 1).delivered(SECOND, "a", 1);
+    history
 }
 
 /// Goal: no false alarm. Method: everything that a correct run may contain, once: retries, a rejection and an expiry inside a
 /// conversation, a client that starts again without a cursor, all ticks.
 #[test]
-fn a_clean_history_passes() {
-    let mut story = Story::new();
-    story.sends(&["a", "b"]).sends_ttl("short", Some(50));
-    story.sends(&["full", "c", "b"]);
-    story.accepted("a", 1).accepted("b", 2).accepted("short", 3);
-    story.rejected("full", "QUEUE_FULL", false);
-    story.accepted("c", 4).accepted("b", 2);
-    story.delivered(FIRST, "a", 1).acked(FIRST, 1);
-    story.delivered(FIRST, "b", 2).wait_ms(100);
-    let again = ClientRun(9);
-    story.starts(again, device(BOB, 1), None);
-    story.delivered(again, "b", 2).skipped(again, 3, 3);
-    story.delivered(again, "c", 4).acked(again, 4);
-    story
-        .ticked("a", Tick::Delivered)
-        .ticked("short", Tick::Expired);
-    story.read(again, 4);
+fn valid_history_passes() {
+    let mut history = HistoryBuilder::new();
+    history.send(&["a", "b"]).send_with_ttl("short", Some(50));
+    history.send(&["full", "c", "b"]);
+    history
+        .accepted("a", 1)
+        .accepted("b", 2)
+        .accepted("short", 3);
+    history.rejected("full", "QUEUE_FULL", false);
+    history.accepted("c", 4).accepted("b", 2);
+    history.delivered(FIRST, "a", 1).acked(FIRST, 1);
+    history.delivered(FIRST, "b", 2).wait_ms(100);
+    let again = ClientId(9);
+    history.start_client(again, device(BOB, 1), None);
+    history.delivered(again, "b", 2).skipped(again, 3, 3);
+    history.delivered(again, "c", 4).acked(again, 4);
+    history
+        .receipt("a", DeliveryStatus::Delivered)
+        .receipt("short", DeliveryStatus::Expired);
+    history.read(again, 4);
     for id in ["a", "b", "c"] {
-        story.ticked(id, Tick::Read);
+        history.receipt(id, DeliveryStatus::Read);
     }
-    story.delivered(SECOND, "a", 1).delivered(SECOND, "b", 2);
-    story.skipped(SECOND, 3, 3).delivered(SECOND, "c", 4);
-    story.ends();
-    assert_eq!(story.check(), []);
+    history.delivered(SECOND, "a", 1).delivered(SECOND, "b", 2);
+    history.skipped(SECOND, 3, 3).delivered(SECOND, "c", 4);
+    history.finish();
+    assert_eq!(history.check(), []);
 }
 
 /// Goal: a client that starts with a cursor acknowledges up to it. Method: a tick that only this cursor can have caused.
 #[test]
-fn a_cursor_brought_along_causes_ticks() {
-    let mut story = one();
-    story.starts(ClientRun(9), device(BOB, 1), Some(place(1)));
-    story.ticked("a", Tick::Delivered).ends();
-    assert_eq!(story.check(), []);
+fn initial_cursor_justifies_receipts() {
+    let mut history = one_delivered_message();
+    history.start_client(ClientId(9), device(BOB, 1), Some(entry_ref(1)));
+    history.receipt("a", DeliveryStatus::Delivered).finish();
+    assert_eq!(history.check(), []);
 }
 
 /// Goal: what the history leaves open is no violation. Method: a missing answer; devices that are not drained, added too
 /// late, or removed.
 #[test]
-fn the_checker_does_not_guess() {
-    let mut story = Story::new();
-    story.sends(&["unanswered"]).sends(&["a"]).accepted("a", 2);
-    story.add(Event::DeviceAdded {
+fn indeterminate_outcomes_are_not_violations() {
+    let mut history = HistoryBuilder::new();
+    history.send(&["unanswered"]).send(&["a"]).accepted("a", 2);
+    history.add(Event::DeviceAdded {
         device: device(BOB, 3),
     });
     let removed = device(BOB, 2);
-    story.add(Event::DeviceRemoved { device: removed });
+    history.add(Event::DeviceRemoved { device: removed });
     for number in [2, 3] {
-        story.add(Event::Drained {
+        history.add(Event::Drained {
             device: device(BOB, number),
         });
     }
-    story.add(Event::Settled { client: SENDER });
-    assert_eq!(story.check(), []);
+    history.add(Event::Settled { client: SENDER });
+    assert_eq!(history.check(), []);
 }
 
 /// Goal and method: a message is accepted, and neither device receives it.
 #[test]
-fn a_lost_message_is_found() {
-    let mut story = Story::new();
-    story.sends(&["a"]).accepted("a", 1).ends();
+fn detects_lost_message() {
+    let mut history = HistoryBuilder::new();
+    history.send(&["a"]).accepted("a", 1).finish();
     let lost = |number| Violation::Lost {
         message: key("a"),
         device: device(BOB, number),
     };
-    assert_eq!(story.check(), [lost(1), lost(2)]);
+    assert_eq!(history.check(), [lost(1), lost(2)]);
 }
 
 /// Goal and method: a message is lost before its time to live ends.
 #[test]
-fn a_message_lost_before_its_time_is_found() {
-    let mut story = Story::new();
-    story.sends_ttl("a", Some(60_000)).accepted("a", 1).ends();
-    assert_eq!(story.check().len(), 2);
+fn detects_message_lost_before_expiry() {
+    let mut history = HistoryBuilder::new();
+    history
+        .send_with_ttl("a", Some(60_000))
+        .accepted("a", 1)
+        .finish();
+    assert_eq!(history.check().len(), 2);
 }
 
 /// Goal and method: the first device acknowledges a message, and the second device never receives it.
 #[test]
-fn a_message_removed_before_every_device_had_it_is_found() {
-    let mut story = Story::new();
-    story.sends(&["a"]).accepted("a", 1);
-    story.delivered(FIRST, "a", 1).acked(FIRST, 1);
-    story.ticked("a", Tick::Delivered).ends();
+fn detects_message_removed_before_all_devices_received_it() {
+    let mut history = HistoryBuilder::new();
+    history.send(&["a"]).accepted("a", 1);
+    history.delivered(FIRST, "a", 1).acked(FIRST, 1);
+    history.receipt("a", DeliveryStatus::Delivered).finish();
     let early = Violation::RemovedEarly {
         message: key("a"),
         device: device(BOB, 2),
     };
-    assert_eq!(story.check(), [early]);
+    assert_eq!(history.check(), [early]);
 }
 
 /// Goal and method: a delivery with an id that no client sent.
 #[test]
-fn an_invented_message_is_found() {
-    let mut story = one();
-    story.delivered(FIRST, "ghost", 2).ends();
-    let invented = Violation::NeverSent {
+fn detects_fabricated_message() {
+    let mut history = one_delivered_message();
+    history.delivered(FIRST, "ghost", 2).finish();
+    let fabricated = Violation::NeverSent {
         message: key("ghost"),
         device: device(BOB, 1),
     };
-    assert_eq!(story.check(), [invented]);
+    assert_eq!(history.check(), [fabricated]);
 }
 
 /// Goal and method: a delivery with the right id and a different body.
 #[test]
-fn a_changed_body_is_found() {
-    let mut story = Story::new();
-    story.sends(&["a"]).accepted("a", 1);
-    story
+fn detects_changed_body() {
+    let mut history = HistoryBuilder::new();
+    history.send(&["a"]).accepted("a", 1);
+    history
         .delivered_body(FIRST, "a", 1, "A")
         .delivered(SECOND, "a", 1);
-    story.ends();
+    history.finish();
     let changed = Violation::BodyChanged {
         message: key("a"),
         device: device(BOB, 1),
     };
-    assert_eq!(story.check(), [changed]);
+    assert_eq!(history.check(), [changed]);
 }
 
 /// Goal and method: a message is delivered after a final rejection.
 #[test]
-fn a_rejected_message_that_comes_is_found() {
-    let mut story = Story::new();
-    story.sends(&["a"]).rejected("a", "QUEUE_FULL", false);
-    story.delivered(FIRST, "a", 1).ends();
-    let came = Violation::RejectedYetDelivered {
+fn detects_delivery_after_rejection() {
+    let mut history = HistoryBuilder::new();
+    history.send(&["a"]).rejected("a", "QUEUE_FULL", false);
+    history.delivered(FIRST, "a", 1).finish();
+    let delivered = Violation::DeliveredAfterRejection {
         message: key("a"),
         device: device(BOB, 1),
     };
-    assert_eq!(story.check(), [came]);
+    assert_eq!(history.check(), [delivered]);
 }
 
 /// Goal: each kind of duplicate is found. Method: a second entry with the same message; the same entry twice to one client;
 /// an entry at or below the cursor that a client started with.
 #[test]
-fn a_duplicate_is_found() {
+fn detects_duplicates() {
     let duplicated = |first, again| Violation::Duplicated {
         message: key("a"),
         device: device(BOB, 1),
-        first: place(first),
-        again: place(again),
+        first: entry_ref(first),
+        again: entry_ref(again),
     };
-    let mut second_entry = one();
-    second_entry.delivered(FIRST, "a", 2).ends();
+    let mut second_entry = one_delivered_message();
+    second_entry.delivered(FIRST, "a", 2).finish();
     assert_eq!(second_entry.check(), [duplicated(1, 2)]);
 
-    let mut same_entry = one();
-    same_entry.delivered(FIRST, "a", 1).ends();
+    let mut same_entry = one_delivered_message();
+    same_entry.delivered(FIRST, "a", 1).finish();
     assert_eq!(same_entry.check(), [duplicated(1, 1)]);
 
-    let mut behind_cursor = one();
-    let again = ClientRun(9);
-    behind_cursor.starts(again, device(BOB, 1), Some(place(1)));
-    behind_cursor.delivered(again, "a", 1).ends();
+    let mut behind_cursor = one_delivered_message();
+    let again = ClientId(9);
+    behind_cursor.start_client(again, device(BOB, 1), Some(entry_ref(1)));
+    behind_cursor.delivered(again, "a", 1).finish();
     assert!(behind_cursor.check().contains(&duplicated(1, 1)));
 }
 
@@ -350,61 +361,75 @@ fn a_duplicate_is_found() {
 /// Method: deliver it to a client that started later without a cursor. A client that started before, and the other device,
 /// may receive it.
 #[test]
-fn a_delivery_after_the_acknowledgement_is_a_violation() {
-    let again = ClientRun(9);
-    let mut before = one();
-    before.starts(again, device(BOB, 1), None);
+fn detects_redelivery_after_committed_ack() {
+    let again = ClientId(9);
+    let mut before = one_delivered_message();
+    before.start_client(again, device(BOB, 1), None);
     before
         .acked(FIRST, 1)
         .delivered(again, "a", 1)
         .acked(SECOND, 1);
-    assert_eq!(before.ticked("a", Tick::Delivered).ends().check(), []);
+    assert_eq!(
+        before
+            .receipt("a", DeliveryStatus::Delivered)
+            .finish()
+            .check(),
+        []
+    );
 
-    let mut other = one();
-    other.acked(SECOND, 1).starts(again, device(BOB, 1), None);
-    other.delivered(again, "a", 1).ticked("a", Tick::Delivered);
-    assert_eq!(other.ends().check(), []);
+    let mut other = one_delivered_message();
+    other
+        .acked(SECOND, 1)
+        .start_client(again, device(BOB, 1), None);
+    other
+        .delivered(again, "a", 1)
+        .receipt("a", DeliveryStatus::Delivered);
+    assert_eq!(other.finish().check(), []);
 
-    let mut after = one();
-    after.acked(FIRST, 1).starts(again, device(BOB, 1), None);
-    after.delivered(again, "a", 1).ticked("a", Tick::Delivered);
-    let came_back = Violation::CameBack {
+    let mut after = one_delivered_message();
+    after
+        .acked(FIRST, 1)
+        .start_client(again, device(BOB, 1), None);
+    after
+        .delivered(again, "a", 1)
+        .receipt("a", DeliveryStatus::Delivered);
+    let redelivered = Violation::Redelivered {
         message: key("a"),
         device: device(BOB, 1),
     };
-    assert_eq!(after.ends().check(), [came_back]);
+    assert_eq!(after.finish().check(), [redelivered]);
 }
 
 /// Goal: a conversation out of order is found. Method: answers that give the later message the earlier place; then the
 /// deliveries alone, without answers.
 #[test]
-fn messages_out_of_order_are_found() {
+fn detects_reordered_messages() {
     let swapped = [Violation::OutOfOrder {
         earlier: key("a"),
         later: key("b"),
     }];
-    let mut responses = Story::new();
+    let mut responses = HistoryBuilder::new();
     responses
-        .sends(&["a", "b"])
+        .send(&["a", "b"])
         .accepted("a", 2)
         .accepted("b", 1);
     assert_eq!(responses.check(), swapped);
 
-    let mut deliveries = Story::new();
-    deliveries.sends(&["a", "b"]);
+    let mut deliveries = HistoryBuilder::new();
+    deliveries.send(&["a", "b"]);
     deliveries.delivered(FIRST, "b", 1).delivered(FIRST, "a", 2);
     assert_eq!(deliveries.check(), swapped);
 }
 
 /// Goal and method: descending sequence numbers, and missing numbers without an explanation.
 #[test]
-fn a_queue_that_goes_back_or_jumps_is_found() {
-    let mut back = Story::new();
-    back.sends(&["a"])
+fn detects_descending_or_missing_seqs() {
+    let mut back = HistoryBuilder::new();
+    back.send(&["a"])
         .skipped(FIRST, 1, 3)
         .delivered(FIRST, "a", 2);
-    let first = place(3);
-    let then = place(2);
+    let first = entry_ref(3);
+    let then = entry_ref(2);
     assert_eq!(
         back.check(),
         [Violation::QueueOutOfOrder {
@@ -414,10 +439,10 @@ fn a_queue_that_goes_back_or_jumps_is_found() {
         }]
     );
 
-    let mut jump = Story::new();
-    jump.sends(&["a"]).delivered(FIRST, "a", 3);
-    let first = place(0);
-    let then = place(3);
+    let mut jump = HistoryBuilder::new();
+    jump.send(&["a"]).delivered(FIRST, "a", 3);
+    let first = entry_ref(0);
+    let then = entry_ref(3);
     assert_eq!(
         jump.check(),
         [Violation::QueueGap {
@@ -432,90 +457,90 @@ fn a_queue_that_goes_back_or_jumps_is_found() {
 /// acknowledgement of two entries is committed while the next client receives. Found by the simulation, where a cut had
 /// delayed that acknowledgement.
 #[test]
-fn entries_acknowledged_by_an_earlier_client_are_no_gap() {
-    const AGAIN: ClientRun = ClientRun(4);
-    let story = |asked: u64| {
-        let mut story = Story::new();
-        story.sends(&["a", "b", "c"]);
-        story.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
-        story.add(Event::AckCalled {
+fn entries_acked_by_earlier_client_are_not_a_gap() {
+    const AGAIN: ClientId = ClientId(4);
+    let history = |acked_seq: u64| {
+        let mut history = HistoryBuilder::new();
+        history.send(&["a", "b", "c"]);
+        history.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
+        history.add(Event::AckCalled {
             client: FIRST,
-            cursor: place(asked),
+            cursor: entry_ref(acked_seq),
         });
-        story.starts(AGAIN, device(BOB, 1), None);
-        story.delivered(AGAIN, "a", 1).delivered(AGAIN, "c", 3);
-        story.check()
+        history.start_client(AGAIN, device(BOB, 1), None);
+        history.delivered(AGAIN, "a", 1).delivered(AGAIN, "c", 3);
+        history.check()
     };
-    assert_eq!(story(2), []);
+    assert_eq!(history(2), []);
     let gap = Violation::QueueGap {
         device: device(BOB, 1),
-        first: place(1),
-        then: place(3),
+        first: entry_ref(1),
+        then: entry_ref(3),
     };
-    assert_eq!(story(1), [gap]);
+    assert_eq!(history(1), [gap]);
 }
 
 /// Goal: an entry that was delivered and then removed without an acknowledgement is found. Method: a client dies with two
 /// entries, of which it has acknowledged one or none, and the next client starts after both.
 #[test]
-fn an_entry_removed_without_an_acknowledgement_is_a_gap() {
-    const AGAIN: ClientRun = ClientRun(4);
-    for asked in [None, Some(1)] {
-        let mut story = Story::new();
-        story.sends(&["a", "b", "c"]);
-        story.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
-        if let Some(asked) = asked {
-            story.acked(FIRST, asked);
+fn entry_removed_without_ack_is_a_gap() {
+    const AGAIN: ClientId = ClientId(4);
+    for acked_seq in [None, Some(1)] {
+        let mut history = HistoryBuilder::new();
+        history.send(&["a", "b", "c"]);
+        history.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
+        if let Some(acked_seq) = acked_seq {
+            history.acked(FIRST, acked_seq);
         }
-        story.starts(AGAIN, device(BOB, 1), None);
-        story.delivered(AGAIN, "c", 3);
+        history.start_client(AGAIN, device(BOB, 1), None);
+        history.delivered(AGAIN, "c", 3);
         let gap = Violation::QueueGap {
             device: device(BOB, 1),
-            first: place(asked.unwrap_or(0)),
-            then: place(3),
+            first: entry_ref(acked_seq.unwrap_or(0)),
+            then: entry_ref(3),
         };
-        assert_eq!(story.check(), [gap]);
+        assert_eq!(history.check(), [gap]);
     }
 }
 
 /// Goal: a gap in a conversation is found even if the sequence numbers have no gap and no answer arrived. Method: the second
 /// of three messages is missing.
 #[test]
-fn a_gap_in_a_conversation_is_found() {
-    let mut story = Story::new();
-    story.sends(&["a", "b", "c"]);
-    story.delivered(FIRST, "a", 1).delivered(FIRST, "c", 2);
+fn detects_gap_in_conversation() {
+    let mut history = HistoryBuilder::new();
+    history.send(&["a", "b", "c"]);
+    history.delivered(FIRST, "a", 1).delivered(FIRST, "c", 2);
     let gap = Violation::Gap {
         message: key("b"),
         device: device(BOB, 1),
     };
-    assert_eq!(story.check(), [gap]);
+    assert_eq!(history.check(), [gap]);
 }
 
 /// Goal and method: one id with two places; one id that is accepted and also finally rejected.
 #[test]
-fn two_answers_are_found() {
-    let two = |then: &str| {
-        [Violation::TwoAnswers {
+fn detects_conflicting_responses() {
+    let conflict = |then: &str| {
+        [Violation::ConflictingResponses {
             message: key("a"),
             first: "accepted at 1:1".to_owned(),
             then: then.to_owned(),
         }]
     };
-    let mut places = one();
-    places.accepted("a", 2).ends();
-    assert_eq!(places.check(), two("accepted at 1:2"));
+    let mut two_refs = one_delivered_message();
+    two_refs.accepted("a", 2).finish();
+    assert_eq!(two_refs.check(), conflict("accepted at 1:2"));
 
-    let mut rejected = Story::new();
-    rejected.sends(&["a"]).accepted("a", 1);
+    let mut rejected = HistoryBuilder::new();
+    rejected.send(&["a"]).accepted("a", 1);
     rejected.rejected("a", "QUEUE_FULL", false);
-    assert_eq!(rejected.check(), two("QUEUE_FULL"));
+    assert_eq!(rejected.check(), conflict("QUEUE_FULL"));
 }
 
 /// Goal: each kind of wrong error is found. Method: a final code marked retryable and the reverse, a code that no send may
 /// get, and `NOT_FOUND` for an existing user.
 #[test]
-fn a_wrong_error_is_found() {
+fn detects_wrong_error_codes() {
     let cases = [
         ("QUEUE_FULL", true),
         ("OVERLOADED", false),
@@ -526,11 +551,11 @@ fn a_wrong_error_is_found() {
         ("POSITION_TAKEN", false),
     ];
     for (code, retryable) in cases {
-        let mut story = Story::new();
-        story.sends(&["a"]).rejected("a", code, retryable);
-        let found = story.check();
+        let mut history = HistoryBuilder::new();
+        history.send(&["a"]).rejected("a", code, retryable);
+        let found = history.check();
         assert!(
-            matches!(&found[..], [Violation::WrongError { code: told, .. }] if told == code),
+            matches!(&found[..], [Violation::WrongError { code: actual, .. }] if actual == code),
             "{code}: {found:?}"
         );
     }
@@ -538,44 +563,56 @@ fn a_wrong_error_is_found() {
 
 /// Goal: each tick needs an earlier cause. Method: each kind of tick without a cause, and a cause after the tick.
 #[test]
-fn a_tick_without_cause_is_found() {
-    let baseless = |tick| {
-        [Violation::TickWithoutCause {
+fn detects_unexpected_receipt() {
+    let unexpected = |status| {
+        [Violation::ReceiptWithoutCause {
             message: key("a"),
-            tick,
+            tick: status,
             client: SENDER,
         }]
     };
-    for tick in [Tick::Delivered, Tick::Read, Tick::Expired] {
-        let mut story = one();
-        story.ticked("a", tick);
-        assert_eq!(story.check(), baseless(tick));
+    for status in [
+        DeliveryStatus::Delivered,
+        DeliveryStatus::Read,
+        DeliveryStatus::Expired,
+    ] {
+        let mut history = one_delivered_message();
+        history.receipt("a", status);
+        assert_eq!(history.check(), unexpected(status));
     }
-    let mut early = one();
-    early.ticked("a", Tick::Delivered).acked(FIRST, 1);
-    assert_eq!(early.check(), baseless(Tick::Delivered));
+    let mut early = one_delivered_message();
+    early
+        .receipt("a", DeliveryStatus::Delivered)
+        .acked(FIRST, 1);
+    assert_eq!(early.check(), unexpected(DeliveryStatus::Delivered));
 
-    let mut not_read = one();
-    not_read.acked(FIRST, 1).ticked("a", Tick::Read);
-    assert_eq!(not_read.check(), baseless(Tick::Read));
+    let mut not_read = one_delivered_message();
+    not_read.acked(FIRST, 1).receipt("a", DeliveryStatus::Read);
+    assert_eq!(not_read.check(), unexpected(DeliveryStatus::Read));
 
-    let mut kept = Story::new();
-    kept.sends_ttl("a", Some(50)).accepted("a", 1);
-    kept.delivered(FIRST, "a", 1).acked(FIRST, 1).wait_ms(100);
-    kept.ticked("a", Tick::Expired);
-    assert_eq!(kept.check(), baseless(Tick::Expired));
+    let mut acked_in_time = HistoryBuilder::new();
+    acked_in_time.send_with_ttl("a", Some(50)).accepted("a", 1);
+    acked_in_time
+        .delivered(FIRST, "a", 1)
+        .acked(FIRST, 1)
+        .wait_ms(100);
+    acked_in_time.receipt("a", DeliveryStatus::Expired);
+    assert_eq!(acked_in_time.check(), unexpected(DeliveryStatus::Expired));
 }
 
 /// Goal: differences between clocks are no violation. Method: a message that expires early, with and without `ClocksApart`.
 #[test]
-fn a_time_to_live_is_as_exact_as_clocks() {
-    let expires_early = |apart| {
-        let mut story = Story::new();
-        if apart {
-            story.add(Event::ClocksApart { up_to_ms: 30 });
+fn ttl_check_allows_for_clock_skew() {
+    let expires_early = |has_skew| {
+        let mut history = HistoryBuilder::new();
+        if has_skew {
+            history.add(Event::ClocksApart { up_to_ms: 30 });
         }
-        story.sends_ttl("a", Some(50)).accepted("a", 1).wait_ms(30);
-        story.ticked("a", Tick::Expired).check()
+        history
+            .send_with_ttl("a", Some(50))
+            .accepted("a", 1)
+            .wait_ms(30);
+        history.receipt("a", DeliveryStatus::Expired).check()
     };
     assert_eq!(expires_early(true), []);
     assert_eq!(expires_early(false).len(), 1);
@@ -584,25 +621,25 @@ fn a_time_to_live_is_as_exact_as_clocks() {
 /// Goal: a device may miss an entry that another device had, if the queue was full and the device was told. Method: the same
 /// history with and without each of these conditions.
 #[test]
-fn an_announced_eviction_from_a_full_queue_is_no_violation() {
-    let violations = |entries: u64, is_acked: bool, is_told: bool| {
-        let mut story = Story::new();
-        story.add(Event::QueueBound { entries });
-        story.sends(&["a", "b"]).accepted("a", 1).accepted("b", 2);
-        story.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
+fn reported_eviction_from_full_queue_is_allowed() {
+    let violations = |entries: u64, is_acked: bool, is_notified: bool| {
+        let mut history = HistoryBuilder::new();
+        history.add(Event::QueueBound { entries });
+        history.send(&["a", "b"]).accepted("a", 1).accepted("b", 2);
+        history.delivered(FIRST, "a", 1).delivered(FIRST, "b", 2);
         if is_acked {
-            story.acked(FIRST, 2);
+            history.acked(FIRST, 2);
         }
-        if is_told {
-            story.skipped(SECOND, 1, 1);
+        if is_notified {
+            history.skipped(SECOND, 1, 1);
         }
-        story.delivered(SECOND, "b", 2);
+        history.delivered(SECOND, "b", 2);
         for number in [1, 2] {
-            story.add(Event::Drained {
+            history.add(Event::Drained {
                 device: device(BOB, number),
             });
         }
-        story.check()
+        history.check()
     };
     let early = Violation::RemovedEarly {
         message: key("a"),
@@ -616,61 +653,69 @@ fn an_announced_eviction_from_a_full_queue_is_no_violation() {
 
 /// After a log was taken back, other entries have the same places. Found by answers alone, and by deliveries.
 #[test]
-fn a_place_that_two_messages_have_had_is_found() {
-    let reused = |message, first| Violation::PlaceReused {
+fn detects_reused_message_ref() {
+    let reused = |message, first| Violation::SeqReused {
         message: key(message),
         first: key(first),
-        place: place(1),
+        place: entry_ref(1),
     };
-    let mut responses = Story::new();
-    responses.sends(&["a"]).accepted("a", 1);
-    responses.sends(&["b"]).accepted("b", 1);
+    let mut responses = HistoryBuilder::new();
+    responses.send(&["a"]).accepted("a", 1);
+    responses.send(&["b"]).accepted("b", 1);
     assert_eq!(responses.check(), [reused("b", "a")]);
 
-    let mut came = Story::new();
-    came.sends(&["a", "b"]).accepted("a", 1);
-    came.delivered(FIRST, "b", 1);
-    assert!(came.check().contains(&reused("b", "a")));
+    let mut delivered = HistoryBuilder::new();
+    delivered.send(&["a", "b"]).accepted("a", 1);
+    delivered.delivered(FIRST, "b", 1);
+    assert!(delivered.check().contains(&reused("b", "a")));
 }
 
 /// Goal and method: an acknowledgement or a read mark is committed, and the waiting sender is not told.
 #[test]
-fn a_missing_tick_is_found() {
-    let missing = |tick| {
-        [Violation::TickMissing {
+fn detects_missing_receipt() {
+    let missing = |status| {
+        [Violation::ReceiptMissing {
             message: key("a"),
-            tick,
+            tick: status,
             client: SENDER,
         }]
     };
-    let mut delivered = one();
-    delivered.acked(FIRST, 1).ends();
-    assert_eq!(delivered.check(), missing(Tick::Delivered));
+    let mut delivered = one_delivered_message();
+    delivered.acked(FIRST, 1).finish();
+    assert_eq!(delivered.check(), missing(DeliveryStatus::Delivered));
 
-    let mut read = one();
+    let mut read = one_delivered_message();
     read.acked(FIRST, 1).read(FIRST, 1);
-    read.ticked("a", Tick::Delivered).ends();
-    assert_eq!(read.check(), missing(Tick::Read));
+    read.receipt("a", DeliveryStatus::Delivered).finish();
+    assert_eq!(read.check(), missing(DeliveryStatus::Read));
 
-    let mut expired = Story::new();
-    expired.sends_ttl("a", Some(50)).accepted("a", 1);
-    expired.wait_ms(100).ends();
-    assert_eq!(expired.check(), missing(Tick::Expired));
+    let mut expired = HistoryBuilder::new();
+    expired.send_with_ttl("a", Some(50)).accepted("a", 1);
+    expired.wait_ms(100).finish();
+    assert_eq!(expired.check(), missing(DeliveryStatus::Expired));
 }
 
 /// Goal and method: a tick from read back to delivered, and one from delivered to expired.
 #[test]
-fn a_tick_that_goes_back_is_found() {
-    let mut story = Story::new();
-    story.sends_ttl("a", Some(1)).accepted("a", 1);
-    story.wait_ms(10).acked(FIRST, 1).read(FIRST, 1);
-    story.ticked("a", Tick::Read).ticked("a", Tick::Delivered);
-    story.ticked("a", Tick::Expired);
-    let back = |then| Violation::TickBack {
+fn detects_status_regression() {
+    let mut history = HistoryBuilder::new();
+    history.send_with_ttl("a", Some(1)).accepted("a", 1);
+    history.wait_ms(10).acked(FIRST, 1).read(FIRST, 1);
+    history
+        .receipt("a", DeliveryStatus::Read)
+        .receipt("a", DeliveryStatus::Delivered);
+    history.receipt("a", DeliveryStatus::Expired);
+    let back = |then| Violation::StatusRegressed {
         message: key("a"),
-        first: Tick::Read,
+        first: DeliveryStatus::Read,
         then,
         client: SENDER,
     };
-    assert_eq!(story.check(), [back(Tick::Delivered), back(Tick::Expired)]);
+    assert_eq!(
+        history.check(),
+        [
+            back(DeliveryStatus::Delivered),
+            back(DeliveryStatus::Expired)
+        ]
+    );
 }

@@ -15,31 +15,31 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 
 /// Precision of the delays.
-const TICK: Duration = Duration::from_micros(500);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Bounds of the delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delay {
     /// Minimum.
-    pub least: Duration,
+    pub min: Duration,
     /// Maximum.
-    pub most: Duration,
+    pub max: Duration,
 }
 
 /// Delays packets until `stop` is set.
-pub(super) fn hold(mut queue: Queue, delay: Delay, mut chance: StdRng, stop: &AtomicBool) {
+pub(super) fn delay_packets(mut queue: Queue, delay: Delay, mut rng: StdRng, stop: &AtomicBool) {
     let mut due: BinaryHeap<Reverse<(Instant, u64)>> = BinaryHeap::new();
     let mut held: BTreeMap<u64, Message> = BTreeMap::new();
-    let mut next = 0;
+    let mut next_id = 0;
     loop {
         let stopping = stop.load(Ordering::SeqCst);
         loop {
             match queue.recv() {
                 Ok(packet) => {
-                    let late = chance.random_range(delay.least..=delay.most);
-                    due.push(Reverse((Instant::now() + late, next)));
-                    held.insert(next, packet);
-                    next += 1;
+                    let latency = rng.random_range(delay.min..=delay.max);
+                    due.push(Reverse((Instant::now() + latency, next_id)));
+                    held.insert(next_id, packet);
+                    next_id += 1;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 // The kernel dropped a packet for lack of room, as a full link does.
@@ -47,11 +47,11 @@ pub(super) fn hold(mut queue: Queue, delay: Delay, mut chance: StdRng, stop: &At
             }
         }
         let now = Instant::now();
-        while let Some(Reverse((at, number))) = due.peek().copied()
+        while let Some(Reverse((at, id))) = due.peek().copied()
             && (at <= now || stopping)
         {
             due.pop();
-            if let Some(mut packet) = held.remove(&number) {
+            if let Some(mut packet) = held.remove(&id) {
                 packet.set_verdict(Verdict::Accept);
                 // An error means that the packet was dropped with its connection.
                 let _ = queue.verdict(packet);
@@ -60,6 +60,6 @@ pub(super) fn hold(mut queue: Queue, delay: Delay, mut chance: StdRng, stop: &At
         if stopping {
             return;
         }
-        thread::sleep(TICK);
+        thread::sleep(POLL_INTERVAL);
     }
 }

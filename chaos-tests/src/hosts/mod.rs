@@ -23,13 +23,13 @@ use std::time::Duration;
 
 use anyhow::Result;
 pub use delay::Delay;
-use namespace::{address, command, feed, prefix};
-use nfqueue::{View, Worker};
-pub use probe::{Arrivals, PACKET_BYTES};
+use namespace::{address, command, command_prefix, run_with_input};
+use nfqueue::{CopyMode, Worker};
+pub use probe::{PACKET_BYTES, ProbeResult};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use roost_local::{Cluster, Config, Overrides};
-pub use snapshot_corruption::{Harm, Harms};
+pub use snapshot_corruption::{CorruptionKind, Corruptor};
 use tokio::net::UdpSocket;
 
 /// The host of the clients.
@@ -41,17 +41,17 @@ const TABLE: &str = "chaos";
 #[derive(Debug)]
 pub struct Hosts {
     nodes: u16,
-    weather: BTreeMap<u16, Weather>,
+    ingress_faults: BTreeMap<u16, IngressFaults>,
     workers: BTreeMap<u16, Worker>,
-    squeezed: BTreeSet<u16>,
+    throttled: BTreeSet<u16>,
     sockets: Vec<UdpSocket>,
 }
 
 /// Faults on a host's incoming packets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Weather {
+struct IngressFaults {
     /// Packets from these hosts never arrive.
-    cut: BTreeSet<u16>,
+    blocked_from: BTreeSet<u16>,
     /// Share of packets that are lost, in percent.
     loss_percent: u8,
 }
@@ -66,20 +66,20 @@ impl Hosts {
         let sockets = (0..=nodes).map(probe::socket).collect::<Result<_>>()?;
         Ok(Self {
             nodes,
-            weather: BTreeMap::new(),
+            ingress_faults: BTreeMap::new(),
             workers: BTreeMap::new(),
-            squeezed: BTreeSet::new(),
+            throttled: BTreeSet::new(),
             sockets,
         })
     }
 
     /// A cluster whose nodes run on these hosts.
     #[must_use]
-    pub fn adapt(&self, config: Config) -> Config {
+    pub fn configure(&self, config: Config) -> Config {
         (1..=self.nodes).fold(config, |config, k| {
             let overrides = Overrides {
                 host: Some(IpAddr::V4(address(k))),
-                prefix: prefix(k),
+                prefix: command_prefix(k),
                 ..Overrides::default()
             };
             config.node(k, overrides)
@@ -90,7 +90,7 @@ impl Hosts {
     ///
     /// # Errors
     /// When a port is in use.
-    pub fn open(&self, cluster: &Cluster) -> Result<()> {
+    pub fn expose_admin_ports(&self, cluster: &Cluster) -> Result<()> {
         let mut nodes = cluster.nodes().iter();
         nodes.try_for_each(|node| relay::open(CLIENTS, node.number(), node.admin_address()))
     }
@@ -99,20 +99,20 @@ impl Hosts {
     ///
     /// # Errors
     /// When the port is in use on a host.
-    pub fn share(&self, port: SocketAddr) -> Result<()> {
+    pub fn expose_to_nodes(&self, port: SocketAddr) -> Result<()> {
         (1..=self.nodes).try_for_each(|k| relay::open(k, CLIENTS, port))
     }
 
     /// An address for clients outside the load.
     #[must_use]
-    pub fn strangers(&self) -> IpAddr {
-        IpAddr::V4(namespace::STRANGERS)
+    pub fn external_address(&self) -> IpAddr {
+        IpAddr::V4(namespace::EXTERNAL_ADDRESS)
     }
 
     /// More addresses for such clients. For a node each is a network of its own.
     #[must_use]
-    pub fn networks(&self) -> Vec<IpAddr> {
-        namespace::networks().map(IpAddr::V4).collect()
+    pub fn network_addresses(&self) -> Vec<IpAddr> {
+        namespace::network_addresses().map(IpAddr::V4).collect()
     }
 
     /// Number of nodes that have a host.
@@ -125,8 +125,12 @@ impl Hosts {
     ///
     /// # Errors
     /// When `nft` fails.
-    pub async fn cut(&mut self, from: u16, to: u16) -> Result<()> {
-        self.weather.entry(to).or_default().cut.insert(from);
+    pub async fn block(&mut self, from: u16, to: u16) -> Result<()> {
+        self.ingress_faults
+            .entry(to)
+            .or_default()
+            .blocked_from
+            .insert(from);
         self.apply(to).await
     }
 
@@ -134,11 +138,11 @@ impl Hosts {
     ///
     /// # Errors
     /// When `nft` fails.
-    pub async fn part(&mut self, one: &[u16], other: &[u16]) -> Result<()> {
+    pub async fn partition(&mut self, one: &[u16], other: &[u16]) -> Result<()> {
         for &a in one {
             for &b in other {
-                self.cut(a, b).await?;
-                self.cut(b, a).await?;
+                self.block(a, b).await?;
+                self.block(b, a).await?;
             }
         }
         Ok(())
@@ -148,16 +152,16 @@ impl Hosts {
     ///
     /// # Errors
     /// When `nft` fails.
-    pub async fn lose(&mut self, k: u16, percent: u8) -> Result<()> {
-        self.weather.entry(k).or_default().loss_percent = percent;
+    pub async fn set_packet_loss(&mut self, k: u16, percent: u8) -> Result<()> {
+        self.ingress_faults.entry(k).or_default().loss_percent = percent;
         self.apply(k).await
     }
 
     /// Replaces the packet rules of host `k` by those of its faults.
     async fn apply(&self, k: u16) -> Result<()> {
-        let none = Weather::default();
-        let rules = rules(self.weather.get(&k).unwrap_or(&none));
-        feed(&mut command(k, &["nft", "-f", "-"]), &rules)
+        let none = IngressFaults::default();
+        let rules = format_rules(self.ingress_faults.get(&k).unwrap_or(&none));
+        run_with_input(&mut command(k, &["nft", "-f", "-"]), &rules)
             .await
             .map(drop)
     }
@@ -168,28 +172,28 @@ impl Hosts {
     /// When the queue cannot be set up.
     pub async fn delay(&mut self, k: u16, delay: Delay, seed: u64) -> Result<()> {
         let start = move || {
-            Worker::start(k, View::Head, move |queue, stop| {
-                delay::hold(queue, delay, StdRng::seed_from_u64(seed), stop);
+            Worker::start(k, CopyMode::Header, move |queue, stop| {
+                delay::delay_packets(queue, delay, StdRng::seed_from_u64(seed), stop);
             })
         };
-        self.hand_to(k, start).await
+        self.attach_worker(k, start).await
     }
 
     /// Damages snapshots on their way to host `k`.
     ///
     /// # Errors
     /// When the queue cannot be set up.
-    pub async fn harm(&mut self, k: u16, harms: Arc<Harms>) -> Result<()> {
+    pub async fn corrupt_snapshots(&mut self, k: u16, corruptor: Arc<Corruptor>) -> Result<()> {
         let start = move || {
-            Worker::start(k, View::Whole, move |queue, stop| {
-                packet_corruption::snapshots(queue, harms, stop);
+            Worker::start(k, CopyMode::Full, move |queue, stop| {
+                packet_corruption::corrupt_snapshots(queue, corruptor, stop);
             })
         };
-        self.hand_to(k, start).await
+        self.attach_worker(k, start).await
     }
 
     /// Starts a thread and sends it every packet to host `k`.
-    async fn hand_to(
+    async fn attach_worker(
         &mut self,
         k: u16,
         start: impl FnOnce() -> Result<Worker> + Send + 'static,
@@ -207,10 +211,10 @@ impl Hosts {
     ///
     /// # Errors
     /// When `tc` fails.
-    pub async fn squeeze(&mut self, k: u16, bits_per_second: u64) -> Result<()> {
+    pub async fn limit_bandwidth(&mut self, k: u16, bits_per_second: u64) -> Result<()> {
         let limit = format!("tbf rate {bits_per_second}bit burst 16kb latency 100ms");
         run(CLIENTS, &format!("tc qdisc add dev v{k} root {limit}")).await?;
-        self.squeezed.insert(k);
+        self.throttled.insert(k);
         Ok(())
     }
 
@@ -219,7 +223,7 @@ impl Hosts {
     /// # Errors
     /// When a command fails.
     pub async fn heal(&mut self) -> Result<()> {
-        for k in std::mem::take(&mut self.weather).into_keys() {
+        for k in std::mem::take(&mut self.ingress_faults).into_keys() {
             self.apply(k).await?;
         }
         for (k, worker) in std::mem::take(&mut self.workers) {
@@ -227,7 +231,7 @@ impl Hosts {
             run(k, "iptables-nft -F INPUT").await?;
             tokio::task::spawn_blocking(move || drop(worker)).await?;
         }
-        for k in std::mem::take(&mut self.squeezed) {
+        for k in std::mem::take(&mut self.throttled) {
             run(CLIENTS, &format!("tc qdisc del dev v{k} root")).await?;
         }
         Ok(())
@@ -237,7 +241,7 @@ impl Hosts {
     ///
     /// # Errors
     /// When `ss` fails.
-    pub async fn reset(&self, k: u16) -> Result<usize> {
+    pub async fn reset_connections(&self, k: u16) -> Result<usize> {
         let killed = run(k, &format!("ss -K -H -t dst {}", namespace::NETWORK)).await?;
         Ok(killed.lines().filter(|line| line.contains("ESTAB")).count())
     }
@@ -253,31 +257,31 @@ impl Hosts {
         to: u16,
         packets: usize,
         bytes: usize,
-        patience: Duration,
-    ) -> Result<Arrivals> {
+        timeout: Duration,
+    ) -> Result<ProbeResult> {
         let socket = |k: u16| &self.sockets[usize::from(k)];
-        probe::send(socket(from), socket(to), packets, bytes, patience).await
+        probe::send(socket(from), socket(to), packets, bytes, timeout).await
     }
 }
 
 /// Runs a command on host `k` and returns its output.
-async fn run(k: u16, words: &str) -> Result<String> {
-    let words: Vec<&str> = words.split(' ').collect();
-    feed(&mut command(k, &words), "").await
+async fn run(k: u16, args: &str) -> Result<String> {
+    let args: Vec<&str> = args.split(' ').collect();
+    run_with_input(&mut command(k, &args), "").await
 }
 
 /// The table of a host. It replaces the previous table atomically.
-fn rules(weather: &Weather) -> String {
+fn format_rules(faults: &IngressFaults) -> String {
     let mut text = format!("table inet {TABLE}\ndelete table inet {TABLE}\n");
     text += &format!("table inet {TABLE} {{ chain input {{ type filter hook input priority 0;\n");
-    for from in &weather.cut {
+    for from in &faults.blocked_from {
         let _ = writeln!(text, "ip saddr {} counter drop", address(*from));
     }
-    if weather.loss_percent > 0 {
+    if faults.loss_percent > 0 {
         let _ = writeln!(
             text,
             "iif e0 numgen random mod 100 < {} counter drop",
-            weather.loss_percent
+            faults.loss_percent
         );
     }
     text + "}\n}\n"
@@ -288,15 +292,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_drops_packets_of_cut_hosts_and_a_share_of_all() {
-        let cut = [2, CLIENTS].into();
-        let text = rules(&Weather {
-            cut,
+    fn rules_drop_blocked_hosts_and_apply_packet_loss() {
+        let blocked_from = [2, CLIENTS].into();
+        let text = format_rules(&IngressFaults {
+            blocked_from,
             loss_percent: 7,
         });
         assert!(text.contains("ip saddr 10.77.0.2 counter drop"), "{text}");
         assert!(text.contains("ip saddr 10.77.0.254 counter drop"), "{text}");
         assert!(text.contains("mod 100 < 7 counter drop"), "{text}");
-        assert!(!rules(&Weather::default()).contains("drop"), "{text}");
+        assert!(
+            !format_rules(&IngressFaults::default()).contains("drop"),
+            "{text}"
+        );
     }
 }

@@ -19,10 +19,10 @@ pub(super) const NETWORK: &str = "10.77.0.0/24";
 /// The host number is the last byte of its address. The clients use addresses of the bridge.
 const HOSTS_MAX: u16 = 100;
 /// The clients' second address, outside the load.
-pub(super) const STRANGERS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 253);
+pub(super) const EXTERNAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 253);
 
 /// The clients' addresses that each count as a network.
-pub(super) fn networks() -> impl Iterator<Item = Ipv4Addr> {
+pub(super) fn network_addresses() -> impl Iterator<Item = Ipv4Addr> {
     (201..213).map(|last| Ipv4Addr::new(10, 77, 0, last))
 }
 
@@ -45,7 +45,10 @@ pub(super) async fn create(nodes: u16) -> Result<()> {
         && ip link add br0 type bridge && ip link set br0 up",
     )
     .await?;
-    for address in [address(CLIENTS), STRANGERS].into_iter().chain(networks()) {
+    for address in [address(CLIENTS), EXTERNAL_ADDRESS]
+        .into_iter()
+        .chain(network_addresses())
+    {
         sh(&format!("ip addr add {address}/24 dev br0")).await?;
     }
     for k in 1..=nodes {
@@ -79,7 +82,7 @@ pub(super) fn enter(k: u16) -> Result<()> {
 }
 
 /// Opens a socket on host `k`. It stays there, whichever thread uses it.
-pub(super) fn socket<T: Send + 'static>(
+pub(super) fn open_socket<T: Send + 'static>(
     k: u16,
     open: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -92,7 +95,7 @@ pub(super) fn socket<T: Send + 'static>(
 }
 
 /// The words before a command that make it run on host `k`.
-pub(super) fn prefix(k: u16) -> Vec<OsString> {
+pub(super) fn command_prefix(k: u16) -> Vec<OsString> {
     match k {
         CLIENTS => Vec::new(),
         _ => vec!["nsenter".into(), format!("--net={}", path(k)).into()],
@@ -100,33 +103,33 @@ pub(super) fn prefix(k: u16) -> Vec<OsString> {
 }
 
 /// A command on host `k`.
-pub(super) fn command(k: u16, words: &[&str]) -> Command {
-    let mut all = prefix(k);
-    all.extend(words.iter().map(OsString::from));
-    let mut command = Command::new(&all[0]);
-    command.args(&all[1..]);
+pub(super) fn command(k: u16, args: &[&str]) -> Command {
+    let mut argv = command_prefix(k);
+    argv.extend(args.iter().map(OsString::from));
+    let mut command = Command::new(&argv[0]);
+    command.args(&argv[1..]);
     command
 }
 
 async fn sh(script: &str) -> Result<String> {
-    feed(Command::new("sh").args(["-c", script]), "").await
+    run_with_input(Command::new("sh").args(["-c", script]), "").await
 }
 
 /// Runs a command with `input` on its standard input and returns its standard output.
-pub(super) async fn feed(command: &mut Command, input: &str) -> Result<String> {
-    let shown = format!("{:?}", command.as_std());
+pub(super) async fn run_with_input(command: &mut Command, input: &str) -> Result<String> {
+    let command_line = format!("{:?}", command.as_std());
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .with_context(|| format!("cannot start {shown}"))?;
+        .with_context(|| format!("cannot start {command_line}"))?;
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes()).await?;
     }
     let output = child.wait_with_output().await?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{shown}: {}", errors.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command_line}: {}", stderr.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

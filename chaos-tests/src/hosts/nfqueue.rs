@@ -13,15 +13,15 @@ use super::namespace;
 /// kernel keeps the number in use.
 static NEXT_NUMBER: AtomicU16 = AtomicU16::new(1);
 /// Maximum number of packets in the kernel's queue. Further packets are dropped, as by a router with a full queue.
-const HELD_MAX: u32 = 100_000;
+const QUEUED_PACKETS_MAX: u32 = 100_000;
 
 /// The part of a packet that the thread gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum View {
+pub(super) enum CopyMode {
     /// Only the first bytes. Several packets of a connection may be merged.
-    Head,
+    Header,
     /// All bytes, one packet at a time, with valid checksums.
-    Whole,
+    Full,
 }
 
 /// The thread that handles the packets to one host. It ends when this is dropped.
@@ -36,25 +36,25 @@ impl Worker {
     /// Starts the thread on host `k`. `work` must return soon after the flag is set.
     pub(super) fn start(
         k: u16,
-        view: View,
+        mode: CopyMode,
         work: impl FnOnce(Queue, &AtomicBool) + Send + 'static,
     ) -> Result<Self> {
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let stop = Arc::new(AtomicBool::new(false));
-        let (ready, is_ready) = mpsc::channel();
+        let (ready_tx, ready_rx) = mpsc::channel();
         let stopped = Arc::clone(&stop);
         let thread = thread::spawn(move || {
-            let opened = open(k, view, number);
+            let opened = open(k, mode, number);
             let queue = opened.map_err(|error| {
                 // The receiver is gone only if the caller is, and then the error does not matter.
-                let _ = ready.send(Err(error));
+                let _ = ready_tx.send(Err(error));
             });
             if let Ok(queue) = queue {
-                let _ = ready.send(Ok(()));
+                let _ = ready_tx.send(Ok(()));
                 work(queue, &stopped);
             }
         });
-        let started = is_ready.recv();
+        let started = ready_rx.recv();
         started.map_err(|_| anyhow!("the thread of the packet queue died"))??;
         Ok(Self {
             number,
@@ -78,17 +78,17 @@ impl Drop for Worker {
     }
 }
 
-fn open(k: u16, view: View, number: u16) -> Result<Queue> {
+fn open(k: u16, mode: CopyMode, number: u16) -> Result<Queue> {
     namespace::enter(k)?;
-    let (copied_bytes, joined) = match view {
-        View::Head => (32, true),
-        View::Whole => (u16::MAX, false),
+    let (copied_bytes, use_gso) = match mode {
+        CopyMode::Header => (32, true),
+        CopyMode::Full => (u16::MAX, false),
     };
     let mut queue = Queue::open().context("cannot open the packet queue")?;
     queue.bind(number).context("cannot bind the packet queue")?;
-    queue.set_queue_max_len(number, HELD_MAX)?;
+    queue.set_queue_max_len(number, QUEUED_PACKETS_MAX)?;
     queue.set_copy_range(number, copied_bytes)?;
-    queue.set_recv_gso(number, joined)?;
+    queue.set_recv_gso(number, use_gso)?;
     queue.set_nonblocking(true);
     Ok(queue)
 }

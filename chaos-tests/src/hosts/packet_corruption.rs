@@ -8,63 +8,67 @@ use std::time::Duration;
 
 use nfq::{Queue, Verdict};
 
-use super::snapshot_corruption::{Harmed, Harms, Seen};
+use super::snapshot_corruption::{Corrupted, Corruptor, StreamState};
 
-const TICK: Duration = Duration::from_micros(500);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 const TCP: u8 = 6;
 /// Offset of the checksum in a TCP header.
-const CHECKSUM_AT: usize = 16;
+const CHECKSUM_OFFSET: usize = 16;
 const SYN: u8 = 2;
 
 /// Passes all packets and damages those of snapshots, until `stop` is set.
-pub(super) fn snapshots(mut queue: Queue, harms: Arc<Harms>, stop: &AtomicBool) {
-    let mut seen: BTreeMap<[u8; 8], Seen> = BTreeMap::new();
+pub(super) fn corrupt_snapshots(mut queue: Queue, corruptor: Arc<Corruptor>, stop: &AtomicBool) {
+    let mut connections: BTreeMap<[u8; 8], StreamState> = BTreeMap::new();
     while !stop.load(Ordering::SeqCst) {
         while let Ok(mut packet) = queue.recv() {
             let mut bytes = packet.get_payload().to_vec();
-            let harmed = pass(&mut bytes, &mut seen, &harms);
-            if let Some(Harmed::At(_)) = harmed {
+            let outcome = process_packet(&mut bytes, &mut connections, &corruptor);
+            if let Some(Corrupted::FlippedAt(_)) = outcome {
                 packet.set_payload(bytes);
             }
-            packet.set_verdict(match harmed {
-                Some(Harmed::Gone) => Verdict::Drop,
+            packet.set_verdict(match outcome {
+                Some(Corrupted::Dropped) => Verdict::Drop,
                 _ => Verdict::Accept,
             });
             // An error means that the packet was dropped with its connection.
             let _ = queue.verdict(packet);
         }
-        thread::sleep(TICK);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn pass(packet: &mut [u8], seen: &mut BTreeMap<[u8; 8], Seen>, harms: &Harms) -> Option<Harmed> {
-    let segment = Segment::of(packet)?;
-    if segment.opens {
-        seen.remove(&segment.connection);
+fn process_packet(
+    packet: &mut [u8],
+    connections: &mut BTreeMap<[u8; 8], StreamState>,
+    corruptor: &Corruptor,
+) -> Option<Corrupted> {
+    let segment = Segment::parse(packet)?;
+    if segment.is_syn {
+        connections.remove(&segment.connection);
     }
-    let seen = seen.entry(segment.connection).or_default();
-    let harmed = seen.pass(&mut packet[segment.data..segment.end], harms);
-    if let Some(Harmed::At(at)) = harmed {
-        mend(
+    let connections = connections.entry(segment.connection).or_default();
+    let outcome = connections.process(&mut packet[segment.data..segment.end], corruptor);
+    if let Some(Corrupted::FlippedAt(offset)) = outcome {
+        fix_checksum(
             &mut packet[segment.header..segment.end],
-            segment.data - segment.header + at,
+            segment.data - segment.header + offset,
         );
     }
-    harmed
+    outcome
 }
 
 /// Offsets of a TCP segment in its packet.
 struct Segment {
     /// Source address and both ports.
     connection: [u8; 8],
-    opens: bool,
+    is_syn: bool,
     header: usize,
     data: usize,
     end: usize,
 }
 
 impl Segment {
-    fn of(packet: &[u8]) -> Option<Self> {
+    fn parse(packet: &[u8]) -> Option<Self> {
         let header = usize::from(packet.first()? & 0xf) * 4;
         let end = usize::from(u16::from_be_bytes([*packet.get(2)?, *packet.get(3)?]));
         if packet[0] >> 4 != 4 || *packet.get(9)? != TCP || end > packet.len() {
@@ -77,7 +81,7 @@ impl Segment {
         connection[4..].copy_from_slice(tcp.get(..4)?);
         (data <= end).then_some(Self {
             connection,
-            opens: *tcp.get(13)? & SYN != 0,
+            is_syn: *tcp.get(13)? & SYN != 0,
             header,
             data,
             end,
@@ -86,17 +90,17 @@ impl Segment {
 }
 
 /// Corrects a segment's checksum after the lowest bit of the byte at `at` was flipped (RFC 1624).
-fn mend(segment: &mut [u8], at: usize) {
-    let word = |segment: &[u8], at: usize| {
-        let low = segment.get(at + 1).copied().unwrap_or(0);
-        u32::from(u16::from_be_bytes([segment[at], low]))
+fn fix_checksum(segment: &mut [u8], offset: usize) {
+    let word = |segment: &[u8], offset: usize| {
+        let low = segment.get(offset + 1).copied().unwrap_or(0);
+        u32::from(u16::from_be_bytes([segment[offset], low]))
     };
-    let new = word(segment, at & !1);
-    let old = new ^ if at.is_multiple_of(2) { 0x100 } else { 1 };
-    let sum = (!word(segment, CHECKSUM_AT) & 0xffff) + (!old & 0xffff) + new;
+    let new = word(segment, offset & !1);
+    let old = new ^ if offset.is_multiple_of(2) { 0x100 } else { 1 };
+    let sum = (!word(segment, CHECKSUM_OFFSET) & 0xffff) + (!old & 0xffff) + new;
     let folded = (sum & 0xffff) + (sum >> 16);
     let checksum = !(folded + (folded >> 16)) as u16;
-    segment[CHECKSUM_AT..CHECKSUM_AT + 2].copy_from_slice(&checksum.to_be_bytes());
+    segment[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].copy_from_slice(&checksum.to_be_bytes());
 }
 
 #[cfg(test)]
@@ -116,24 +120,24 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_follows_the_change() {
+    fn checksum_stays_valid_after_bit_flip() {
         for length in [61, 64] {
-            for at in 20..length {
+            for offset in 20..length {
                 let mut segment: Vec<u8> = (0..length as u8)
                     .map(|byte| byte.wrapping_mul(37))
                     .collect();
                 let before = sum(&segment);
-                segment[at] ^= 1;
+                segment[offset] ^= 1;
                 assert_ne!(sum(&segment), before);
-                mend(&mut segment, at);
-                assert_eq!(sum(&segment), before, "{at} of {length}");
+                fix_checksum(&mut segment, offset);
+                assert_eq!(sum(&segment), before, "{offset} of {length}");
             }
         }
     }
 
     #[test]
-    fn a_packet_that_is_no_tcp_segment_is_left_alone() {
-        assert!(Segment::of(&[]).is_none());
-        assert!(Segment::of(&[0x45; 40]).is_none());
+    fn ignores_non_tcp_packets() {
+        assert!(Segment::parse(&[]).is_none());
+        assert!(Segment::parse(&[0x45; 40]).is_none());
     }
 }

@@ -17,28 +17,28 @@ pub const PACKET_BYTES: usize = 24;
 const PACKET_BYTES_MAX: usize = 1400;
 const PORT: u16 = 9;
 /// Packets sent without a pause. Low enough for the socket's buffer.
-const BURST: u64 = 50;
-const PAUSE: Duration = Duration::from_millis(1);
+const BURST_PACKETS: u64 = 50;
+const BURST_DELAY: Duration = Duration::from_millis(1);
 
 /// The probe packets that arrived, in order of arrival.
 #[derive(Clone, Debug, Default)]
-pub struct Arrivals {
+pub struct ProbeResult {
     /// Number of packets sent.
     pub sent: usize,
     /// Number and transit time of each packet that arrived.
     pub packets: Vec<(u64, Duration)>,
 }
 
-impl Arrivals {
+impl ProbeResult {
     /// Whether no packet arrived.
     #[must_use]
-    pub fn none(&self) -> bool {
+    pub fn all_lost(&self) -> bool {
         self.packets.is_empty()
     }
 
     /// Whether all packets arrived.
     #[must_use]
-    pub fn all(&self) -> bool {
+    pub fn all_received(&self) -> bool {
         self.packets.len() == self.sent
     }
 
@@ -50,33 +50,33 @@ impl Arrivals {
 
     /// Shortest transit time.
     #[must_use]
-    pub fn fastest(&self) -> Option<Duration> {
-        self.packets.iter().map(|(_, took)| *took).min()
+    pub fn min_latency(&self) -> Option<Duration> {
+        self.packets.iter().map(|(_, latency)| *latency).min()
     }
 
     /// Longest transit time.
     #[must_use]
-    pub fn slowest(&self) -> Option<Duration> {
-        self.packets.iter().map(|(_, took)| *took).max()
+    pub fn max_latency(&self) -> Option<Duration> {
+        self.packets.iter().map(|(_, latency)| *latency).max()
     }
 
     /// Number of packets that arrived after a packet that was sent later.
     #[must_use]
-    pub fn overtaken(&self) -> usize {
+    pub fn reordered_count(&self) -> usize {
         let mut latest = 0;
-        let mut overtaken = 0;
+        let mut reordered = 0;
         for (number, _) in &self.packets {
-            overtaken += usize::from(*number < latest);
+            reordered += usize::from(*number < latest);
             latest = latest.max(*number);
         }
-        overtaken
+        reordered
     }
 }
 
 /// Opens the probe socket of host `k`.
 pub(super) fn socket(k: u16) -> Result<UdpSocket> {
     let address = SocketAddrV4::new(namespace::address(k), PORT);
-    let socket = namespace::socket(k, move || StdUdpSocket::bind(address))?;
+    let socket = namespace::open_socket(k, move || StdUdpSocket::bind(address))?;
     socket.set_nonblocking(true)?;
     Ok(UdpSocket::from_std(socket)?)
 }
@@ -91,48 +91,48 @@ pub async fn send(
     to: &UdpSocket,
     packets: usize,
     bytes: usize,
-    patience: Duration,
-) -> Result<Arrivals> {
-    check(bytes)?;
+    timeout: Duration,
+) -> Result<ProbeResult> {
+    validate_size(bytes)?;
     let start = Instant::now();
     // A random mark, so that late packets of an earlier probe are ignored.
-    let mark = rand::random::<u64>();
+    let nonce = rand::random::<u64>();
     let target = to
         .local_addr()
         .context("cannot get the address of the probe's socket")?;
     let mut buffer = [0; PACKET_BYTES_MAX];
     while to.try_recv(&mut buffer).is_ok() {}
-    let mut arrivals = Arrivals {
+    let mut result = ProbeResult {
         sent: packets,
-        ..Arrivals::default()
+        ..ProbeResult::default()
     };
     for number in 0..packets as u64 {
-        let packet = packet(mark, number, start, bytes);
+        let packet = encode_packet(nonce, number, start, bytes);
         from.send_to(&packet, target)
             .await
             .context("cannot send a probe")?;
-        if number % BURST == BURST - 1 {
-            sleep(PAUSE).await;
+        if number % BURST_PACKETS == BURST_PACKETS - 1 {
+            sleep(BURST_DELAY).await;
         }
-        while to.try_recv(&mut buffer).is_ok_and(|got| got == bytes) {
-            note(&mut arrivals, &buffer, mark, start);
+        while to.try_recv(&mut buffer).is_ok_and(|len| len == bytes) {
+            record_arrival(&mut result, &buffer, nonce, start);
         }
     }
-    let deadline = Instant::now() + patience;
-    while !arrivals.all() {
+    let deadline = Instant::now() + timeout;
+    while !result.all_received() {
         match timeout_at(deadline, to.recv(&mut buffer)).await {
             Ok(received) => {
                 if received.context("cannot receive a probe")? == bytes {
-                    note(&mut arrivals, &buffer, mark, start);
+                    record_arrival(&mut result, &buffer, nonce, start);
                 }
             }
             Err(_) => break,
         }
     }
-    Ok(arrivals)
+    Ok(result)
 }
 
-fn check(bytes: usize) -> Result<()> {
+fn validate_size(bytes: usize) -> Result<()> {
     ensure!(
         (PACKET_BYTES..=PACKET_BYTES_MAX).contains(&bytes),
         "a probe packet has {PACKET_BYTES} to {PACKET_BYTES_MAX} bytes"
@@ -140,24 +140,29 @@ fn check(bytes: usize) -> Result<()> {
     Ok(())
 }
 
-fn packet(mark: u64, number: u64, start: Instant, bytes: usize) -> Vec<u8> {
+fn encode_packet(nonce: u64, number: u64, start: Instant, bytes: usize) -> Vec<u8> {
     let sent_us = start.elapsed().as_micros() as u64;
-    let words = [mark, number, sent_us].into_iter();
+    let words = [nonce, number, sent_us].into_iter();
     let mut packet: Vec<u8> = words.flat_map(u64::to_be_bytes).collect();
     packet.resize(bytes, 0);
     packet
 }
 
-fn note(arrivals: &mut Arrivals, packet: &[u8; PACKET_BYTES_MAX], mark: u64, start: Instant) {
+fn record_arrival(
+    result: &mut ProbeResult,
+    packet: &[u8; PACKET_BYTES_MAX],
+    nonce: u64,
+    start: Instant,
+) {
     let word = |at: usize| {
         let mut bytes = [0; 8];
         bytes.copy_from_slice(&packet[at..at + 8]);
         u64::from_be_bytes(bytes)
     };
-    if word(0) == mark {
+    if word(0) == nonce {
         let now_us = start.elapsed().as_micros() as u64;
-        let took = Duration::from_micros(now_us.saturating_sub(word(16)));
-        arrivals.packets.push((word(8), took));
+        let latency = Duration::from_micros(now_us.saturating_sub(word(16)));
+        result.packets.push((word(8), latency));
     }
 }
 
@@ -171,18 +176,18 @@ mod tests {
     async fn sent_packets_arrive_and_are_counted() {
         let from = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let to = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let arrivals = send(&from, &to, 20, PACKET_BYTES, Duration::from_secs(5))
+        let result = send(&from, &to, 20, PACKET_BYTES, Duration::from_secs(5))
             .await
             .unwrap();
-        assert!(arrivals.all() && !arrivals.none());
-        assert!(arrivals.fastest() <= arrivals.slowest());
+        assert!(result.all_received() && !result.all_lost());
+        assert!(result.min_latency() <= result.max_latency());
     }
 
     #[test]
-    fn an_overtaken_packet_is_counted() {
+    fn counts_reordered_packets() {
         let packets = [1, 3, 2, 4].map(|number| (number, Duration::ZERO)).to_vec();
-        let arrivals = Arrivals { sent: 8, packets };
-        assert_eq!(arrivals.overtaken(), 1);
-        assert!((arrivals.lost_percent() - 50.0).abs() < f64::EPSILON);
+        let result = ProbeResult { sent: 8, packets };
+        assert_eq!(result.reordered_count(), 1);
+        assert!((result.lost_percent() - 50.0).abs() < f64::EPSILON);
     }
 }

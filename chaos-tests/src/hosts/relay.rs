@@ -8,11 +8,11 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Builder;
 
-use super::namespace::{enter, socket};
+use super::namespace::{enter, open_socket};
 
 /// Opens `port` on host `from`, and relays its connections to the same address on host `to`, until the process ends.
 pub(super) fn open(from: u16, to: u16, port: SocketAddr) -> Result<()> {
-    let listener = socket(from, move || StdTcpListener::bind(port))?;
+    let listener = open_socket(from, move || StdTcpListener::bind(port))?;
     listener.set_nonblocking(true)?;
     // Connections belong to the host on which they are made, so they need a thread there.
     thread::spawn(move || -> Result<()> {
@@ -26,11 +26,11 @@ pub(super) fn open(from: u16, to: u16, port: SocketAddr) -> Result<()> {
 async fn relay(listener: StdTcpListener, port: SocketAddr) -> Result<()> {
     let listener = TcpListener::from_std(listener)?;
     loop {
-        let (mut near, _) = listener.accept().await?;
+        let (mut inbound, _) = listener.accept().await?;
         tokio::spawn(async move {
             // If no process listens there, the connection is closed, and its client tries again.
-            if let Ok(mut far) = TcpStream::connect(port).await {
-                let _ = copy_bidirectional(&mut near, &mut far).await;
+            if let Ok(mut outbound) = TcpStream::connect(port).await {
+                let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
             }
         });
     }

@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result};
 
 const INSIDE_VARIABLE: &str = "ROOST_CHAOS_INSIDE";
 /// Exit code when the outer process has ended.
-const ORPHANED: i32 = 130;
+const ORPHANED_EXIT_CODE: i32 = 130;
 
 /// Whether this process is already inside.
 #[must_use]
@@ -24,15 +24,15 @@ pub fn is_inside() -> bool {
 
 /// Parent directory of control groups for memory.
 #[must_use]
-pub fn memory_groups() -> PathBuf {
+pub fn memory_cgroup_root() -> PathBuf {
     PathBuf::from("/sys/fs/cgroup/memory")
 }
 
 /// Name of this run's control group. No namespace removes control groups, so the outer process removes it.
 #[must_use]
-pub fn group_name() -> String {
-    let outer = env::var(INSIDE_VARIABLE).unwrap_or_default();
-    format!("roost-chaos-{outer}")
+pub fn cgroup_name() -> String {
+    let parent_pid = env::var(INSIDE_VARIABLE).unwrap_or_default();
+    format!("roost-chaos-{parent_pid}")
 }
 
 /// Whether this process may mount disks and limit memory. A user namespace allows neither.
@@ -45,9 +45,9 @@ pub fn is_root() -> bool {
 ///
 /// # Errors
 /// When the namespaces cannot be created.
-pub fn enter(arguments: &[OsString]) -> Result<bool> {
-    let program = env::current_exe().context("cannot find the path of this program")?;
-    let outer = std::process::id().to_string();
+pub fn enter(args: &[OsString]) -> Result<bool> {
+    let executable = env::current_exe().context("cannot find the path of this program")?;
+    let parent_pid = std::process::id().to_string();
     let mut unshare = Command::new("unshare");
     if !is_root() {
         unshare.args(["--user", "--map-root-user"]);
@@ -55,9 +55,9 @@ pub fn enter(arguments: &[OsString]) -> Result<bool> {
     let mut child = unshare
         .args(["--mount", "--net", "--pid", "--fork", "--kill-child"])
         .arg("--mount-proc")
-        .arg(program)
-        .args(arguments)
-        .env(INSIDE_VARIABLE, &outer)
+        .arg(executable)
+        .args(args)
+        .env(INSIDE_VARIABLE, &parent_pid)
         // Open until this process ends. The inner process then reads the end of its input and exits.
         .stdin(Stdio::piped())
         .spawn()
@@ -66,18 +66,18 @@ pub fn enter(arguments: &[OsString]) -> Result<bool> {
     let status = child.wait()?;
     drop(stdin);
     // The group exists only if the run died while a memory limit was active.
-    let _ = fs::remove_dir(memory_groups().join(format!("roost-chaos-{outer}")));
+    let _ = fs::remove_dir(memory_cgroup_root().join(format!("roost-chaos-{parent_pid}")));
     Ok(status.success())
 }
 
 /// Ends this process, and with it everything in its namespaces, when the outer process has ended.
-pub fn end_with_the_outer() {
+pub fn exit_with_parent() {
     thread::spawn(|| {
-        let mut nothing = [0; 64];
+        let mut buffer = [0; 64];
         while std::io::stdin()
-            .read(&mut nothing)
+            .read(&mut buffer)
             .is_ok_and(|read| read > 0)
         {}
-        std::process::exit(ORPHANED);
+        std::process::exit(ORPHANED_EXIT_CODE);
     });
 }

@@ -6,131 +6,132 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::peer_capture::{Direction, End, KeyLog, random};
+use crate::peer_capture::{Decryptor, KeyLog, Side, client_random};
 
 /// The path `/roost.peer.v1.Peer/Bulk` in HPACK's Huffman code, as a node sends it at the start of an HTTP/2 connection.
-const BULK: &[u8] = &[
+const BULK_PATH: &[u8] = &[
     0x62, 0xc3, 0x9d, 0x09, 0x5e, 0xb2, 0x96, 0xc5, 0xfb, 0x85, 0x7d, 0x65, 0x2d, 0x8c, 0x5d, 0xb6,
     0x8e, 0xbf,
 ];
 /// Smaller pieces may hold other data than rows.
-const PIECE_BYTES_MIN: usize = 1_000;
+const CHUNK_BYTES_MIN: usize = 1_000;
 /// The first request is searched in this many bytes of a connection. The handshake comes before it.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 
 /// The kind of damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Harm {
+pub enum CorruptionKind {
     /// Flips the lowest bit of the byte in the middle of a piece.
-    Flip,
+    BitFlip,
     /// Drops the rest of the connection.
-    Cut,
+    Truncate,
 }
 
 /// The kind of damage, how many more times to do it, and how many times it was done.
 #[derive(Debug)]
-pub struct Harms {
-    harm: Harm,
+pub struct Corruptor {
+    kind: CorruptionKind,
     keys: KeyLog,
-    left: AtomicUsize,
-    done: AtomicUsize,
+    remaining: AtomicUsize,
+    applied: AtomicUsize,
 }
 
 /// The result for a damaged piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Harmed {
+pub(super) enum Corrupted {
     /// The byte at this position has a flipped bit.
-    At(usize),
+    FlippedAt(usize),
     /// The piece and everything after it must be dropped.
-    Gone,
+    Dropped,
 }
 
-impl Harms {
+impl Corruptor {
     /// Damage that is done `left` times. `keys` are those of the connections between the nodes.
     #[must_use]
-    pub fn new(harm: Harm, left: usize, keys: KeyLog) -> Self {
+    pub fn new(kind: CorruptionKind, remaining: usize, keys: KeyLog) -> Self {
         Self {
-            harm,
+            kind,
             keys,
-            left: AtomicUsize::new(left),
-            done: AtomicUsize::new(0),
+            remaining: AtomicUsize::new(remaining),
+            applied: AtomicUsize::new(0),
         }
     }
 
     /// How many times it was done.
-    pub fn done(&self) -> usize {
-        self.done.load(Ordering::SeqCst)
+    pub fn applied(&self) -> usize {
+        self.applied.load(Ordering::SeqCst)
     }
 
-    fn take(&self) -> bool {
-        let took = self
-            .left
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
-                left.checked_sub(1)
-            });
-        took.is_ok()
+    fn try_consume(&self) -> bool {
+        let consumed =
+            self.remaining
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
+                    remaining.checked_sub(1)
+                });
+        consumed.is_ok()
     }
 }
 
 /// The state of one direction of a connection.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct StreamState {
     head: Vec<u8>,
     is_bulk: bool,
     /// The whole head holds no request for snapshots.
     is_other: bool,
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl Seen {
+impl StreamState {
     /// Keeps the beginning of a connection, which shows later whether it is for snapshots.
-    fn look(&mut self, piece: &[u8]) {
-        let room = HEAD_BYTES_MAX - self.head.len();
-        self.head.extend(&piece[..piece.len().min(room)]);
+    fn capture_head(&mut self, chunk: &[u8]) {
+        let capacity = HEAD_BYTES_MAX - self.head.len();
+        self.head.extend(&chunk[..chunk.len().min(capacity)]);
     }
 
     /// Damages the data if it belongs to a snapshot.
-    pub(super) fn pass(&mut self, piece: &mut [u8], harms: &Harms) -> Option<Harmed> {
-        if self.is_cut {
-            return Some(Harmed::Gone);
+    pub(super) fn process(&mut self, chunk: &mut [u8], corruptor: &Corruptor) -> Option<Corrupted> {
+        if self.is_truncated {
+            return Some(Corrupted::Dropped);
         }
-        let is_snapshot = piece.len() >= PIECE_BYTES_MIN && self.is_bulk(&harms.keys);
-        self.look(piece);
-        if !is_snapshot || !harms.take() {
+        let is_snapshot = chunk.len() >= CHUNK_BYTES_MIN && self.is_bulk(&corruptor.keys);
+        self.capture_head(chunk);
+        if !is_snapshot || !corruptor.try_consume() {
             return None;
         }
-        harms.done.fetch_add(1, Ordering::SeqCst);
-        Some(match harms.harm {
-            Harm::Flip => {
-                let middle = piece.len() / 2;
-                piece[middle] ^= 1;
-                Harmed::At(middle)
+        corruptor.applied.fetch_add(1, Ordering::SeqCst);
+        Some(match corruptor.kind {
+            CorruptionKind::BitFlip => {
+                let middle = chunk.len() / 2;
+                chunk[middle] ^= 1;
+                Corrupted::FlippedAt(middle)
             }
-            Harm::Cut => {
-                self.is_cut = true;
-                Harmed::Gone
+            CorruptionKind::Truncate => {
+                self.is_truncated = true;
+                Corrupted::Dropped
             }
         })
     }
 }
 
-impl Seen {
+impl StreamState {
     /// Whether the connection's first request is that for snapshots.
     fn is_bulk(&mut self, keys: &KeyLog) -> bool {
         if !self.is_bulk && !self.is_other {
-            let head = random(&self.head).map(|random| {
-                let keys = || keys.keys(&random, End::Caller);
-                Direction::default().take(&self.head, keys)
+            let head = client_random(&self.head).map(|random| {
+                let keys = || keys.keys(&random, Side::Client);
+                Decryptor::default().feed(&self.head, keys)
             });
-            self.is_bulk = head.is_some_and(|head| asks_for_snapshots(&head));
+            self.is_bulk = head.is_some_and(|head| has_bulk_request(&head));
             self.is_other = !self.is_bulk && self.head.len() == HEAD_BYTES_MAX;
         }
         self.is_bulk
     }
 }
 
-fn asks_for_snapshots(head: &[u8]) -> bool {
-    head.windows(BULK.len()).any(|bytes| bytes == BULK)
+fn has_bulk_request(head: &[u8]) -> bool {
+    head.windows(BULK_PATH.len())
+        .any(|bytes| bytes == BULK_PATH)
 }
 
 #[cfg(test)]
@@ -142,36 +143,36 @@ mod tests {
     /// Goal: only the request for snapshots is recognized. Method: real clients open each kind of connection to a listener that
     /// only records what they send.
     #[tokio::test]
-    async fn the_connection_of_snapshots_is_known_by_its_first_request() {
+    async fn identifies_snapshot_connection_by_first_request() {
         use roost_proto::peer::peer_client::PeerClient;
         use tokio::io::AsyncReadExt as _;
         for lane in ["control", "traffic", "bulk"] {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
             let url = format!("http://{}", listener.local_addr().unwrap());
-            let ask = async move {
+            let request = async move {
                 let mut client = PeerClient::connect(url).await.unwrap();
-                let nothing = futures::stream::pending();
+                let no_messages = futures::stream::pending();
                 let response = match lane {
-                    "control" => client.control(nothing).await,
-                    "traffic" => client.traffic(nothing).await,
-                    _ => client.bulk(nothing).await,
+                    "control" => client.control(no_messages).await,
+                    "traffic" => client.traffic(no_messages).await,
+                    _ => client.bulk(no_messages).await,
                 };
                 drop(response);
             };
-            let asking = tokio::spawn(ask);
+            let request_task = tokio::spawn(request);
             let (mut stream, _) = listener.accept().await.unwrap();
-            let (mut head, mut piece) = (Vec::new(), [0; 1024]);
-            let limit = std::time::Duration::from_millis(500);
-            while let Ok(read) = tokio::time::timeout(limit, stream.read(&mut piece)).await {
+            let (mut head, mut chunk) = (Vec::new(), [0; 1024]);
+            let idle_timeout = std::time::Duration::from_millis(500);
+            while let Ok(read) = tokio::time::timeout(idle_timeout, stream.read(&mut chunk)).await {
                 let read = read.unwrap();
                 if read == 0 {
                     break;
                 }
-                head.extend(&piece[..read]);
+                head.extend(&chunk[..read]);
             }
-            asking.abort();
+            request_task.abort();
             assert_eq!(
-                asks_for_snapshots(&head),
+                has_bulk_request(&head),
                 lane == "bulk",
                 "{lane}: {head:02x?}"
             );
@@ -179,32 +180,35 @@ mod tests {
     }
 
     #[test]
-    fn only_large_pieces_of_snapshots_are_changed_and_only_so_many() {
-        let harms = Harms::new(Harm::Flip, 1, KeyLog::default());
-        let mut seen = Seen::default();
-        let mut piece = vec![0; 2 * PIECE_BYTES_MIN];
-        assert_eq!(seen.pass(&mut piece, &harms), None);
-        seen.is_bulk = true;
-        assert_eq!(seen.pass(&mut piece[..10], &harms), None);
-        let flipped = Some(Harmed::At(PIECE_BYTES_MIN));
-        assert_eq!(seen.pass(&mut piece, &harms), flipped);
-        assert_eq!(seen.pass(&mut piece, &harms), None);
-        assert_eq!(piece.iter().filter(|byte| **byte != 0).count(), 1);
-        assert_eq!(harms.done(), 1);
+    fn corrupts_only_large_snapshot_chunks_up_to_limit() {
+        let corruptor = Corruptor::new(CorruptionKind::BitFlip, 1, KeyLog::default());
+        let mut state = StreamState::default();
+        let mut chunk = vec![0; 2 * CHUNK_BYTES_MIN];
+        assert_eq!(state.process(&mut chunk, &corruptor), None);
+        state.is_bulk = true;
+        assert_eq!(state.process(&mut chunk[..10], &corruptor), None);
+        let flipped = Some(Corrupted::FlippedAt(CHUNK_BYTES_MIN));
+        assert_eq!(state.process(&mut chunk, &corruptor), flipped);
+        assert_eq!(state.process(&mut chunk, &corruptor), None);
+        assert_eq!(chunk.iter().filter(|byte| **byte != 0).count(), 1);
+        assert_eq!(corruptor.applied(), 1);
     }
 
     #[test]
-    fn nothing_comes_behind_a_cut() {
-        let harms = Harms::new(Harm::Cut, 1, KeyLog::default());
-        let mut seen = Seen {
+    fn drops_everything_after_truncation() {
+        let corruptor = Corruptor::new(CorruptionKind::Truncate, 1, KeyLog::default());
+        let mut state = StreamState {
             is_bulk: true,
-            ..Seen::default()
+            ..StreamState::default()
         };
-        let mut piece = vec![0; PIECE_BYTES_MIN];
-        assert_eq!(seen.pass(&mut piece[..10], &harms), None);
-        for length in [PIECE_BYTES_MIN, 10] {
-            assert_eq!(seen.pass(&mut piece[..length], &harms), Some(Harmed::Gone));
+        let mut chunk = vec![0; CHUNK_BYTES_MIN];
+        assert_eq!(state.process(&mut chunk[..10], &corruptor), None);
+        for length in [CHUNK_BYTES_MIN, 10] {
+            assert_eq!(
+                state.process(&mut chunk[..length], &corruptor),
+                Some(Corrupted::Dropped)
+            );
         }
-        assert_eq!(Seen::default().pass(&mut piece, &harms), None);
+        assert_eq!(StreamState::default().process(&mut chunk, &corruptor), None);
     }
 }

@@ -14,13 +14,13 @@ use roost_client::{Accounts, AttachOptions, Client, Credentials, File, Incoming,
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{EFFECT_LIMIT, Fault, Field, Step, WHOLE_LIMIT};
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture, HEALTHY_TIMEOUT};
 use crate::backups::Backups;
 use crate::cli;
-use crate::test_cluster::{Servers, Setup, TestCluster, until, within};
+use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
 
 /// With this rate, and so many bytes in a queue, the states take seconds to copy.
-const SLOW: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
+const SLOW_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 1048576\n";
 /// The default rate. A reload rejects a file that merely omits the setting.
 const DEFAULT_RATE: &str = "[raft]\nsnapshot_bytes_per_second = 33554432\n";
 const BALLAST_MESSAGES: usize = 64;
@@ -29,39 +29,36 @@ const BALLAST_BYTES: usize = 60_000;
 const READERS: u32 = 4;
 const FILE_BYTES: usize = 600_000;
 /// Pause between two messages to one recipient.
-const PAUSE: Duration = Duration::from_millis(10);
+const SEND_INTERVAL: Duration = Duration::from_millis(10);
 /// By so much the time of a shard may differ from this host's clock.
-const CLOCKS_DIFFER_MS: u64 = 100;
+const CLOCK_SKEW_MS: u64 = 100;
 /// What the last message to each recipient says. It is sent to the restored cluster.
-const END: &str = "end";
+const END_MARKER: &str = "end";
 
 /// A backup and its restoration.
 #[derive(Default)]
 pub struct BackupRestore {
-    made: Option<Made>,
+    backup: Option<CompletedBackup>,
 }
 
 /// A backup, and what must be in it.
-struct Made {
+struct CompletedBackup {
     backups: Backups,
-    people: People,
+    participants: Participants,
     /// For each reader and for the group: how many messages were accepted before the backup's time.
-    waiting: BTreeMap<String, usize>,
+    expected_counts: BTreeMap<String, usize>,
 }
 
-struct People {
+struct Participants {
     writer: Credentials,
     readers: Vec<Credentials>,
     group: String,
     file: File,
 }
 
-impl People {
-    async fn add(field: &mut Field) -> Result<Self> {
-        let (first, cluster) = (
-            field.chance.random_range(1_000_000..9_000_000),
-            &field.cluster,
-        );
+impl Participants {
+    async fn add(ctx: &mut FaultContext) -> Result<Self> {
+        let (first, cluster) = (ctx.rng.random_range(1_000_000..9_000_000), &ctx.cluster);
         let mut readers = Vec::new();
         for number in first..=first + READERS + 1 {
             readers.push(
@@ -70,7 +67,7 @@ impl People {
                     .await?,
             );
         }
-        let (writer, hoarder) = (readers.remove(0), readers.remove(0));
+        let (writer, ballast_user) = (readers.remove(0), readers.remove(0));
         let account = Accounts::new(cluster.local.client_urls())?
             .trust(cluster.trust())
             .login(&writer)?;
@@ -80,12 +77,12 @@ impl People {
             cluster.directory().join("backed-up.bin"),
             vec![0; FILE_BYTES],
         );
-        field.chance.fill_bytes(&mut content);
+        ctx.rng.fill_bytes(&mut content);
         fs::write(&path, content)?;
         let file = account.upload(&path, &readers[0].user, |_, _| ()).await?;
-        let client = Client::connect(cluster.anywhere(&writer))?;
+        let client = Client::connect(cluster.client_options(&writer))?;
         for _ in 0..BALLAST_MESSAGES {
-            send(&client, &hoarder.user, vec![0; BALLAST_BYTES]).await?;
+            send(&client, &ballast_user.user, vec![0; BALLAST_BYTES]).await?;
         }
         Ok(Self {
             writer,
@@ -103,7 +100,7 @@ impl People {
     }
 
     /// Sends 0, 1, 2 and so on to each recipient until `stop` is set. Returns when each message was accepted.
-    async fn write(
+    async fn send_until_stopped(
         &self,
         servers: &Servers,
         stop: watch::Receiver<bool>,
@@ -114,7 +111,7 @@ impl People {
             while !*stop.borrow() {
                 send(&client, to, accepted_ms.len().to_string().into()).await?;
                 accepted_ms.push(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
-                sleep(PAUSE).await;
+                sleep(SEND_INTERVAL).await;
             }
             anyhow::Ok((to.clone(), accepted_ms))
         });
@@ -127,14 +124,14 @@ impl People {
 
 async fn send(client: &Client, to: &str, body: Vec<u8>) -> Result<()> {
     let sent = async { client.send(to, body, SendOptions::default()).await?.await };
-    let response = within(WHOLE_LIMIT, "a message is accepted", sent).await??;
+    let response = with_timeout(HEALTHY_TIMEOUT, "a message is accepted", sent).await??;
     ensure!(response.is_accepted(), "rejected: {:?}", response.error);
     Ok(())
 }
 
-fn set_settings(field: &mut Field, toml: &str) -> Result<()> {
-    for k in &field.members {
-        let node = field.cluster.local.node_mut(*k);
+fn set_settings(ctx: &mut FaultContext, toml: &str) -> Result<()> {
+    for k in &ctx.members {
+        let node = ctx.cluster.local.node_mut(*k);
         toml.clone_into(&mut node.overrides_mut().toml);
         node.reload()?;
     }
@@ -142,28 +139,28 @@ fn set_settings(field: &mut Field, toml: &str) -> Result<()> {
 }
 
 /// Writes a backup, and kills the leader of a shard soon after the cut. Returns what the command has printed.
-async fn write(field: &mut Field, backups: &Backups) -> Result<String> {
+async fn back_up_with_leader_kill(ctx: &mut FaultContext, backups: &Backups) -> Result<String> {
     let kill = async {
-        let nodes = field.cluster.local.nodes();
+        let nodes = ctx.cluster.local.nodes();
         let logs: Vec<_> = nodes
             .iter()
             .map(|node| node.data_dir().join("admin.log"))
             .collect();
-        let begun = || {
+        let backup_count = || {
             logs.iter()
                 .flat_map(fs::read_to_string)
                 .map(|log| log.matches("backup").count())
                 .sum::<usize>()
         };
-        let before = begun();
-        until(EFFECT_LIMIT, "the backup begins", async || {
-            Ok((begun() > before).then_some(()))
+        let before = backup_count();
+        poll_until(EFFECT_TIMEOUT, "the backup begins", async || {
+            Ok((backup_count() > before).then_some(()))
         })
         .await?;
-        sleep(Duration::from_millis(field.chance.random_range(0..500))).await;
-        let (leader, _) = field.any_leader().await?;
-        field.cluster.kill(leader).await?;
-        field.cluster.restart(leader).await
+        sleep(Duration::from_millis(ctx.rng.random_range(0..500))).await;
+        let (leader, _) = ctx.random_leader().await?;
+        ctx.cluster.kill(leader).await?;
+        ctx.cluster.restart(leader).await
     };
     let ((), output) = futures::try_join!(kill, backups.run(&["backup"], &[]))?;
     let output = output.expect(cli::OK)?;
@@ -174,11 +171,12 @@ async fn write(field: &mut Field, backups: &Backups) -> Result<String> {
     ))
 }
 
-impl Made {
+impl CompletedBackup {
     /// A second cluster from the backup, of five nodes, whose first one is gone.
     async fn restore(&self, shards: u32) -> Result<TestCluster> {
-        let mut cluster =
-            TestCluster::prepare(Setup::nodes(5).shards(shards), |config| config.founders(3))?;
+        let mut cluster = TestCluster::prepare(Setup::nodes(5).shards(shards), |config| {
+            config.bootstrap_nodes(3)
+        })?;
         self.backups
             .restore(cluster.local.node(1), &[])
             .await?
@@ -190,12 +188,12 @@ impl Made {
             for k in nodes.clone() {
                 cluster.local.node_mut(k).wait_ready().await?;
             }
-            until(WHOLE_LIMIT, "the new nodes have replicas", async || {
-                let is_whole = cluster.has_replicas(replicas).await?
+            poll_until(HEALTHY_TIMEOUT, "the new nodes have replicas", async || {
+                let is_replicated = cluster.has_replicas(replicas).await?
                     && cluster.admin()?.status().await?.moves.is_empty();
-                let holders = cluster.holders().await?;
+                let holders = cluster.replica_nodes().await?;
                 let is_used = |k| holders.values().any(|nodes| nodes.contains(&k));
-                Ok((is_whole && nodes.clone().all(is_used)).then_some(()))
+                Ok((is_replicated && nodes.clone().all(is_used)).then_some(()))
             })
             .await?;
         }
@@ -204,41 +202,46 @@ impl Made {
 
     /// Checks that each reader gets what has waited, once and in order, and then a new message. Returns the number of messages.
     async fn check(&self, cluster: &mut TestCluster) -> Result<usize> {
-        let People {
+        let Participants {
             writer,
             readers,
             group,
             file,
-        } = &self.people;
+        } = &self.participants;
         let account = Accounts::new(cluster.local.client_urls())?.login(&readers[0])?;
         // This checks the file's digest.
         account
             .download(&writer.user, file, cluster.directory(), |_, _| ())
             .await?;
         cluster.kill(1).await?;
-        let client = Client::connect(cluster.anywhere(writer))?;
-        for to in self.people.recipients() {
-            send(&client, to, END.into()).await?;
+        let client = Client::connect(cluster.client_options(writer))?;
+        for to in self.participants.recipients() {
+            send(&client, to, END_MARKER.into()).await?;
         }
-        let mut all = 0;
+        let mut total = 0;
         for reader in readers {
-            let received = within(WHOLE_LIMIT, "all messages", receive(cluster, reader)).await??;
+            let received =
+                with_timeout(HEALTHY_TIMEOUT, "all messages", receive(cluster, reader)).await??;
             for (to, count) in [&reader.user, group].into_iter().zip(received) {
-                let waiting = self.waiting[to];
+                let expected = self.expected_counts[to];
                 ensure!(
-                    count >= waiting,
-                    "{count} of {waiting} messages to {to} are restored"
+                    count >= expected,
+                    "{count} of {expected} messages to {to} are restored"
                 );
-                all += count;
+                total += count;
             }
         }
-        Ok(all)
+        Ok(total)
     }
 }
 
 /// The number of messages before [`END`]: those to the reader, and those to the group.
 async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 2]> {
-    let client = Client::connect(cluster.anywhere(reader).attach(AttachOptions::default()))?;
+    let client = Client::connect(
+        cluster
+            .client_options(reader)
+            .attach(AttachOptions::default()),
+    )?;
     let (mut entries, mut counts, mut ends) = (client.entries(), [0; 2], 0);
     while let Some(incoming) = entries.next().await {
         client.ack(incoming.cursor());
@@ -247,8 +250,8 @@ async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 
         };
         let count = &mut counts[usize::from(!delivery.envelope.group.is_empty())];
         match String::from_utf8_lossy(&delivery.envelope.body) {
-            body if body == END && ends == 1 => return Ok(counts),
-            body if body == END => ends += 1,
+            body if body == END_MARKER && ends == 1 => return Ok(counts),
+            body if body == END_MARKER => ends += 1,
             body if body == count.to_string() => *count += 1,
             body => bail!("{} got message {body} in place of {count}", reader.user),
         }
@@ -257,66 +260,66 @@ async fn receive(cluster: &TestCluster, reader: &Credentials) -> Result<[usize; 
 }
 
 impl Fault for BackupRestore {
-    fn name(&self) -> String {
+    fn description(&self) -> String {
         "a backup during which a leader is killed, restored and grown to five nodes".to_owned()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            set_settings(field, SLOW)?;
-            let (people, backups) = (
-                People::add(field).await?,
-                Backups::of(&field.cluster).await?,
+            set_settings(ctx, SLOW_RATE)?;
+            let (participants, backups) = (
+                Participants::add(ctx).await?,
+                Backups::create(&ctx.cluster).await?,
             );
-            let (servers, (stop, stopped)) = (field.cluster.servers(), watch::channel(false));
+            let (servers, (stop, stopped)) = (ctx.cluster.servers(), watch::channel(false));
             let backup = async {
-                sleep(100 * PAUSE).await;
-                let printed = write(field, &backups).await;
+                sleep(100 * SEND_INTERVAL).await;
+                let summary = back_up_with_leader_kill(ctx, &backups).await;
                 stop.send_replace(true);
-                printed
+                summary
             };
-            let (accepted, printed) = futures::try_join!(people.write(&servers, stopped), backup)?;
-            eprintln!("  {printed}");
-            let backup_ms = field.cluster.admin()?.status().await?.backup_ms;
-            let before = |times: Vec<u64>| {
-                times.partition_point(|at_ms| at_ms + CLOCKS_DIFFER_MS < backup_ms)
-            };
-            let waiting: BTreeMap<_, _> = accepted
+            let (accepted, summary) =
+                futures::try_join!(participants.send_until_stopped(&servers, stopped), backup)?;
+            eprintln!("  {summary}");
+            let backup_ms = ctx.cluster.admin()?.status().await?.backup_ms;
+            let before =
+                |times: Vec<u64>| times.partition_point(|at_ms| at_ms + CLOCK_SKEW_MS < backup_ms);
+            let expected_counts: BTreeMap<_, _> = accepted
                 .into_iter()
                 .map(|(to, times)| (to, before(times)))
                 .collect();
             ensure!(
-                waiting.values().all(|count| *count > 0),
-                "nothing has waited: {waiting:?}"
+                expected_counts.values().all(|count| *count > 0),
+                "nothing has waited: {expected_counts:?}"
             );
-            self.made = Some(Made {
+            self.backup = Some(CompletedBackup {
                 backups,
-                people,
-                waiting,
+                participants,
+                expected_counts,
             });
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let made = self.made.take().context("there is no backup")?;
-            let mut cluster = made
-                .restore(field.cluster.shards())
+            let backup = self.backup.take().context("there is no backup")?;
+            let mut cluster = backup
+                .restore(ctx.cluster.shards())
                 .await
                 .context("the restoration")?;
-            let messages = made
+            let messages = backup
                 .check(&mut cluster)
                 .await
                 .context("the restored cluster")?;
-            cluster.pass().await?;
+            cluster.finish().await?;
             Ok(format!(
                 "the restored cluster has grown to 3 and 5 nodes, and has delivered all {messages} messages that waited"
             ))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
-        Box::pin(async move { set_settings(field, DEFAULT_RATE) })
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move { set_settings(ctx, DEFAULT_RATE) })
     }
 }

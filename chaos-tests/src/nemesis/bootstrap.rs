@@ -7,32 +7,32 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
-use super::{Fault, Field, Step};
+use super::{Fault, FaultContext, FaultFuture};
 use crate::test_cluster::TestCluster;
 
 /// The nodes that create the cluster. The others join later.
-pub const FOUNDERS: u16 = 3;
+pub const BOOTSTRAP_NODES: u16 = 3;
 /// Starts and kills during the creation of the cluster.
 const RACE_STEPS: usize = 20;
 /// Longest time between two of them.
-const RACE_PAUSE_MS: u64 = 800;
+const RACE_DELAY_MS: u64 = 800;
 
 /// Starts and kills the founders in random order while they create the cluster. In the end all run.
 ///
 /// # Errors
 /// When a process cannot be started or killed.
-pub async fn race(cluster: &mut TestCluster, chance: &mut StdRng) -> Result<()> {
+pub async fn race(cluster: &mut TestCluster, rng: &mut StdRng) -> Result<()> {
     for _ in 0..RACE_STEPS {
-        let k = chance.random_range(1..=FOUNDERS);
+        let k = rng.random_range(1..=BOOTSTRAP_NODES);
         let node = cluster.local.node_mut(k);
         if node.is_running() {
             node.kill().await?;
         } else {
             node.start()?;
         }
-        sleep(Duration::from_millis(chance.random_range(0..RACE_PAUSE_MS))).await;
+        sleep(Duration::from_millis(rng.random_range(0..RACE_DELAY_MS))).await;
     }
-    for k in 1..=FOUNDERS {
+    for k in 1..=BOOTSTRAP_NODES {
         let node = cluster.local.node_mut(k);
         if !node.is_running() {
             node.start()?;
@@ -43,27 +43,27 @@ pub async fn race(cluster: &mut TestCluster, chance: &mut StdRng) -> Result<()> 
 
 /// Checks that the nodes that were killed while they created a cluster belong to a single one.
 #[derive(Debug, Default)]
-pub struct FoundingRace;
+pub struct BootstrapRace;
 
-impl Fault for FoundingRace {
-    fn name(&self) -> String {
+impl Fault for BootstrapRace {
+    fn description(&self) -> String {
         "founders killed while they create the cluster".to_owned()
     }
 
-    fn inject<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async { Ok(()) })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let mut clusters = Vec::new();
             let mut starts = 0;
-            for k in 1..=FOUNDERS {
-                starts += field.cluster.log(k)?.matches("the node starts").count();
-                clusters.push(field.cluster.admin_through(k)?.status().await?.cluster_id);
+            for k in 1..=BOOTSTRAP_NODES {
+                starts += ctx.cluster.log(k)?.matches("the node starts").count();
+                clusters.push(ctx.cluster.admin_via(k)?.status().await?.cluster_id);
             }
             ensure!(
-                starts > usize::from(FOUNDERS),
+                starts > usize::from(BOOTSTRAP_NODES),
                 "no founder was started again"
             );
             clusters.dedup();
@@ -76,7 +76,7 @@ impl Fault for FoundingRace {
         })
     }
 
-    fn heal<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async { Ok(()) })
     }
 }

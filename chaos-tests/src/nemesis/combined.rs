@@ -5,24 +5,24 @@
 
 use rand::Rng as _;
 
-use super::{Fault, Field, Step};
+use super::{Fault, FaultContext, FaultFuture};
 
 /// A fault that can be combined with others.
 #[derive(Clone, Copy, Debug)]
-pub struct Part {
+pub struct CombinableFault {
     /// Its name on the command line.
     pub name: &'static str,
     /// How many nodes it takes away from their shards.
-    pub takes: u16,
+    pub nodes_down: u16,
     /// The resource it needs for itself. Two faults that need the same resource are never combined.
-    pub uses: Uses,
+    pub resource: Resource,
     /// Creates the fault.
-    pub make: fn() -> Box<dyn Fault>,
+    pub build: fn() -> Box<dyn Fault>,
 }
 
 /// A resource that only one fault at a time can use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Uses {
+pub enum Resource {
     /// Only the nodes it strikes.
     Nodes,
     /// The one disk that may be damaged.
@@ -34,107 +34,110 @@ pub enum Uses {
 }
 
 /// `count` faults at the same time.
-pub struct Together {
+pub struct ConcurrentFaults {
     count: usize,
-    choice: &'static [Part],
-    parts: Vec<(&'static str, Box<dyn Fault>)>,
-    proofs: Vec<String>,
+    candidates: &'static [CombinableFault],
+    faults: Vec<(&'static str, Box<dyn Fault>)>,
+    evidence: Vec<String>,
 }
 
-impl Together {
+impl ConcurrentFaults {
     /// `count` faults drawn from `choice`.
     #[must_use]
-    pub fn new(count: usize, choice: &'static [Part]) -> Self {
+    pub fn new(count: usize, candidates: &'static [CombinableFault]) -> Self {
         Self {
             count,
-            choice,
-            parts: Vec::new(),
-            proofs: Vec::new(),
+            candidates,
+            faults: Vec::new(),
+            evidence: Vec::new(),
         }
     }
 
-    fn draw(&mut self, field: &mut Field) -> Vec<Part> {
-        let minority = field.minority();
-        let mut drawn: Vec<Part> = Vec::new();
-        while drawn.len() < self.count {
-            let fits = |part: &&Part| {
-                let takes: u16 = drawn.iter().map(|other| other.takes).sum();
-                takes + part.takes <= minority
-                    && drawn.iter().all(|other| {
-                        other.name != part.name
-                            && (part.uses == Uses::Nodes || part.uses != other.uses)
+    fn choose(&mut self, ctx: &mut FaultContext) -> Vec<CombinableFault> {
+        let minority = ctx.minority();
+        let mut chosen: Vec<CombinableFault> = Vec::new();
+        while chosen.len() < self.count {
+            let is_compatible = |candidate: &&CombinableFault| {
+                let nodes_down: u16 = chosen.iter().map(|other| other.nodes_down).sum();
+                nodes_down + candidate.nodes_down <= minority
+                    && chosen.iter().all(|other| {
+                        other.name != candidate.name
+                            && (candidate.resource == Resource::Nodes
+                                || candidate.resource != other.resource)
                     })
             };
-            let left: Vec<&Part> = self.choice.iter().filter(fits).collect();
-            let Some(last) = left.len().checked_sub(1) else {
+            let eligible: Vec<&CombinableFault> =
+                self.candidates.iter().filter(is_compatible).collect();
+            let Some(last) = eligible.len().checked_sub(1) else {
                 break;
             };
-            drawn.push(*left[field.chance.random_range(0..=last)]);
+            chosen.push(*eligible[ctx.rng.random_range(0..=last)]);
         }
         // The damaged disk comes first, before another fault can strike its node.
-        drawn.sort_by_key(|part| part.uses != Uses::Disk);
-        drawn
+        chosen.sort_by_key(|candidate| candidate.resource != Resource::Disk);
+        chosen
     }
 }
 
-impl std::fmt::Debug for Together {
+impl std::fmt::Debug for ConcurrentFaults {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let names = self.parts.iter().map(|(name, _)| name);
+        let names = self.faults.iter().map(|(name, _)| name);
         f.debug_list().entries(names).finish()
     }
 }
 
-impl Fault for Together {
-    fn name(&self) -> String {
+impl Fault for ConcurrentFaults {
+    fn description(&self) -> String {
         format!("{} faults at the same time", self.count)
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            for part in self.draw(field) {
-                let mut fault = (part.make)();
+            for candidate in self.choose(ctx) {
+                let mut fault = (candidate.build)();
                 let injected = async {
-                    fault.inject(field).await?;
-                    fault.prove(field).await
+                    fault.inject(ctx).await?;
+                    fault.verify(ctx).await
                 };
-                let proved = injected.await;
-                field.struck.extend(fault.victims());
-                self.parts.push((part.name, fault));
-                let proof = proved.map_err(|error| error.context(part.name))?;
-                self.proofs.push(format!("{}: {proof}", part.name));
+                let verified = injected.await;
+                ctx.faulted.extend(fault.targets());
+                self.faults.push((candidate.name, fault));
+                let evidence = verified.map_err(|error| error.context(candidate.name))?;
+                self.evidence
+                    .push(format!("{}: {evidence}", candidate.name));
             }
             anyhow::ensure!(
-                self.parts.len() == self.count,
+                self.faults.len() == self.count,
                 "too few faults can be combined"
             );
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a, String> {
-        Box::pin(async move { Ok(self.proofs.join("; ")) })
+    fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
+        Box::pin(async move { Ok(self.evidence.join("; ")) })
     }
 
-    fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
+    fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
             let mut done = true;
-            for (name, part) in &mut self.parts {
-                let went = part.go_on(field).await;
-                done &= went.map_err(|error| error.context(*name))?;
+            for (name, fault) in &mut self.faults {
+                let advanced = fault.advance(ctx).await;
+                done &= advanced.map_err(|error| error.context(*name))?;
             }
             Ok(done)
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             // Heal all faults, even if one of them fails to heal.
             let mut healed = Ok(());
-            while let Some((name, mut part)) = self.parts.pop() {
-                let now = part.heal(field).await;
-                healed = healed.and(now.map_err(|error| error.context(name)));
+            while let Some((name, mut fault)) = self.faults.pop() {
+                let result = fault.heal(ctx).await;
+                healed = healed.and(result.map_err(|error| error.context(name)));
             }
-            field.struck.clear();
+            ctx.faulted.clear();
             healed
         })
     }

@@ -11,85 +11,85 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::{TestCluster, until};
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use crate::test_cluster::{TestCluster, poll_until};
 
 /// Limit of open files for each node: the usual default of a system.
-const NODE_FILES: &str = "--nofile=1024:1024";
+const NODE_FILE_LIMIT: &str = "--nofile=1024:1024";
 /// Connections that are held open to each node, more than it accepts.
-const HELD: usize = 1_100;
+const HELD_CONNECTIONS: usize = 1_100;
 /// Pause between two new connections to a node once `HELD` connections are open.
-const PACE: Duration = Duration::from_millis(2);
-const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-const OPEN: &str = "roost_node_open_connections{port=\"client\"}";
-const LIMIT: &str = "roost_node_connections_limit{port=\"client\"}";
-const CLOSED: &str = "roost_node_closed_connections_total";
+const OPEN_METRIC: &str = "roost_node_open_connections{port=\"client\"}";
+const LIMIT_METRIC: &str = "roost_node_connections_limit{port=\"client\"}";
+const CLOSED_METRIC: &str = "roost_node_closed_connections_total";
 
 /// Limits the open files of node `k` from its next start on.
 pub fn prepare(cluster: &mut TestCluster, k: u16) {
     let prefix = &mut cluster.local.node_mut(k).overrides_mut().prefix;
-    prefix.extend(["prlimit".into(), NODE_FILES.into()]);
+    prefix.extend(["prlimit".into(), NODE_FILE_LIMIT.into()]);
 }
 
 /// A flood of silent connections to every node. Connections that a node closes are opened again.
 #[derive(Debug, Default)]
-pub struct Flood {
-    floods: JoinSet<()>,
+pub struct ConnectionFlood {
+    tasks: JoinSet<()>,
 }
 
-impl Fault for Flood {
-    fn name(&self) -> String {
+impl Fault for ConnectionFlood {
+    fn description(&self) -> String {
         "a flood of silent connections".to_owned()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            allow_open_files()?;
-            field.cluster.fault(self.name());
-            let from = field.hosts.strangers();
-            for node in field.cluster.local.nodes() {
-                self.floods.spawn(flood(from, node.client_address()));
+            raise_open_file_limit()?;
+            ctx.cluster.record_fault(self.description());
+            let from = ctx.hosts.external_address();
+            for node in ctx.cluster.local.nodes() {
+                self.tasks.spawn(flood(from, node.client_address()));
             }
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let mut seen = Vec::new();
-            for k in 1..=field.nodes() {
-                let what = format!("node {k} reaches its limit of connections and closes some");
-                let full = until(EFFECT_LIMIT, &what, async || {
+            let mut evidence = Vec::new();
+            for k in 1..=ctx.nodes() {
+                let description =
+                    format!("node {k} reaches its limit of connections and closes some");
+                let full = poll_until(EFFECT_TIMEOUT, &description, async || {
                     // The port for metrics must answer throughout.
                     let metric = async |name| {
-                        field
-                            .cluster
+                        ctx.cluster
                             .metric(k, name)
                             .await
                             .map(Option::unwrap_or_default)
                     };
-                    let (open, limit) = (metric(OPEN).await?, metric(LIMIT).await?);
-                    let closed = metric(CLOSED).await?;
+                    let (open, limit) = (metric(OPEN_METRIC).await?, metric(LIMIT_METRIC).await?);
+                    let closed = metric(CLOSED_METRIC).await?;
                     Ok((open >= limit && closed > 0.0).then_some((open, closed)))
                 });
                 let (open, closed) = full.await?;
-                seen.push(format!(
+                evidence.push(format!(
                     "node {k} has {open} open connections and has closed {closed}"
                 ));
             }
-            Ok(seen.join("; "))
+            Ok(evidence.join("; "))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault("the flood ends");
+            ctx.cluster.record_fault("the flood ends");
             ensure!(
-                self.floods.try_join_next().is_none(),
+                self.tasks.try_join_next().is_none(),
                 "the flood ended too early"
             );
-            self.floods.shutdown().await;
+            self.tasks.shutdown().await;
             Ok(())
         })
     }
@@ -100,12 +100,12 @@ async fn flood(from: IpAddr, to: SocketAddr) {
     let mut held = VecDeque::new();
     loop {
         // A busy node rejects some connections.
-        if let Ok(Ok(connection)) = timeout(CONNECT_LIMIT, connect(from, to)).await {
+        if let Ok(Ok(connection)) = timeout(CONNECT_TIMEOUT, connect(from, to)).await {
             held.push_back(connection);
         }
-        if held.len() > HELD {
+        if held.len() > HELD_CONNECTIONS {
             held.pop_front();
-            sleep(PACE).await;
+            sleep(CONNECT_INTERVAL).await;
         }
     }
 }
@@ -117,11 +117,11 @@ async fn connect(from: IpAddr, to: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Each connection takes an open file of this process.
-fn allow_open_files() -> Result<()> {
-    let most = getrlimit(Resource::Nofile).maximum;
+fn raise_open_file_limit() -> Result<()> {
+    let hard_limit = getrlimit(Resource::Nofile).maximum;
     let limit = Rlimit {
-        current: most,
-        maximum: most,
+        current: hard_limit,
+        maximum: hard_limit,
     };
     setrlimit(Resource::Nofile, limit).context("raising the limit of open files")
 }

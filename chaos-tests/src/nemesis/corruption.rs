@@ -11,206 +11,211 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::Instant;
 
-use super::{Fault, Field, Step};
-use crate::test_cluster::{files, until};
+use super::{Fault, FaultContext, FaultFuture};
+use crate::test_cluster::{list_files, poll_until};
 
 /// Limit for the damage to be detected: at the latest a full compaction reads it.
-const MET_LIMIT: Duration = Duration::from_secs(90);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(90);
 /// Word in the node's log that reports the damage.
-const WORD: &str = "damaged";
+const LOG_KEYWORD: &str = "damaged";
 /// Part of a table file's properties that names its column family.
-const STATE: &[u8] = b"namestate";
+const STATE_TABLE_MARKER: &[u8] = b"namestate";
 
 /// Which files are damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum TargetFiles {
     /// The synced part of the write-ahead log.
-    Log,
+    Wal,
     /// Every table with applied state.
     Tables,
 }
 
 /// How a file is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wound {
+pub enum FileFault {
     /// One bit is flipped.
-    Flip,
+    BitFlip,
     /// The second half is truncated.
-    Cut,
+    Truncate,
 }
 
 /// Files of a node, damaged while it is dead or while it runs.
 #[derive(Debug)]
-pub struct Damage {
-    part: Part,
-    wound: Wound,
+pub struct DiskCorruption {
+    target: TargetFiles,
+    kind: FileFault,
     running: bool,
     node: u16,
-    struck: BTreeSet<PathBuf>,
+    corrupted: BTreeSet<PathBuf>,
     /// Length of the node's log before the damage.
-    said: usize,
+    log_offset: usize,
 }
 
-impl Damage {
+impl DiskCorruption {
     /// Damage to a dead node, which detects it at its start or later.
     #[must_use]
-    pub fn dead(part: Part, wound: Wound) -> Self {
+    pub fn while_stopped(target: TargetFiles, kind: FileFault) -> Self {
         Self {
-            part,
-            wound,
+            target,
+            kind,
             running: false,
             node: 0,
-            struck: BTreeSet::new(),
-            said: 0,
+            corrupted: BTreeSet::new(),
+            log_offset: 0,
         }
     }
 
     /// Damage to a running node. New files are damaged too, until the node has detected it.
     #[must_use]
-    pub fn running(part: Part, wound: Wound) -> Self {
+    pub fn running(target: TargetFiles, kind: FileFault) -> Self {
         Self {
             running: true,
-            ..Self::dead(part, wound)
+            ..Self::while_stopped(target, kind)
         }
     }
 
     /// Damages every matching file that is not damaged yet.
-    fn strike(&mut self, directory: &Path) -> Result<()> {
-        let found = match self.part {
-            Part::Log => log(directory)?.into_iter().collect(),
-            Part::Tables => tables(directory)?,
+    fn corrupt_files(&mut self, directory: &Path) -> Result<()> {
+        let found = match self.target {
+            TargetFiles::Wal => largest_wal(directory)?.into_iter().collect(),
+            TargetFiles::Tables => state_tables(directory)?,
         };
         for file in found {
-            if self.struck.contains(&file) {
+            if self.corrupted.contains(&file) {
                 continue;
             }
-            match wound(&file, self.wound) {
-                Ok(()) => self.struck.insert(file),
+            match corrupt_file(&file, self.kind) {
+                Ok(()) => self.corrupted.insert(file),
                 // A node that runs may remove files meanwhile.
-                Err(error) if gone(&error) => continue,
+                Err(error) if is_file_removed(&error) => continue,
                 Err(error) => return Err(error).context(file.display().to_string()),
             };
         }
         Ok(())
     }
 
-    fn has_said_so(&self, field: &Field) -> Result<Option<String>> {
-        let said = field.cluster.log(self.node)?.split_off(self.said);
-        let line = said.lines().find(|line| line.contains(WORD));
+    fn find_report(&self, ctx: &FaultContext) -> Result<Option<String>> {
+        let new_log = ctx.cluster.log(self.node)?.split_off(self.log_offset);
+        let line = new_log.lines().find(|line| line.contains(LOG_KEYWORD));
         Ok(line.map(ToOwned::to_owned))
     }
 }
 
-impl Fault for Damage {
-    fn name(&self) -> String {
-        let part = match self.part {
-            Part::Log => "the synced write-ahead log",
-            Part::Tables => "the tables",
+impl Fault for DiskCorruption {
+    fn description(&self) -> String {
+        let target = match self.target {
+            TargetFiles::Wal => "the synced write-ahead log",
+            TargetFiles::Tables => "the tables",
         };
-        let whose = if self.running { "running" } else { "dead" };
-        match self.wound {
-            Wound::Flip => format!("a bit flipped in {part} of a {whose} node"),
-            Wound::Cut => format!("half of {part} of a {whose} node truncated"),
+        let state = if self.running { "running" } else { "dead" };
+        match self.kind {
+            FileFault::BitFlip => format!("a bit flipped in {target} of a {state} node"),
+            FileFault::Truncate => format!("half of {target} of a {state} node truncated"),
         }
     }
 
-    fn mends_itself(&self) -> bool {
+    fn is_self_healing(&self) -> bool {
         true
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         vec![self.node]
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.node = field.bad_disk()?;
-            let directory = field.cluster.local.node(self.node).data_dir();
-            if self.part == Part::Tables {
-                until(MET_LIMIT, "tables that can be damaged", async || {
-                    Ok((!tables(&directory)?.is_empty()).then_some(()))
-                })
+            self.node = ctx.bad_disk_node()?;
+            let directory = ctx.cluster.local.node(self.node).data_dir();
+            if self.target == TargetFiles::Tables {
+                poll_until(
+                    DETECTION_TIMEOUT,
+                    "tables that can be damaged",
+                    async || Ok((!state_tables(&directory)?.is_empty()).then_some(())),
+                )
                 .await?;
             }
             if !self.running {
-                field.cluster.local.node_mut(self.node).kill().await?;
+                ctx.cluster.local.node_mut(self.node).kill().await?;
             }
-            self.said = field.cluster.log(self.node)?.len();
-            self.strike(&directory)?;
-            field
-                .cluster
-                .fault(format!("{} {:?}", self.name(), self.struck));
+            self.log_offset = ctx.cluster.log(self.node)?.len();
+            self.corrupt_files(&directory)?;
+            ctx.cluster
+                .record_fault(format!("{} {:?}", self.description(), self.corrupted));
             if !self.running {
-                ensure!(!self.struck.is_empty(), "there was nothing to damage");
-                field.start(&[self.node])?;
+                ensure!(!self.corrupted.is_empty(), "there was nothing to damage");
+                ctx.start(&[self.node])?;
             }
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let directory = field.cluster.local.node(self.node).data_dir();
-            let what = format!("node {} reports the damage", self.node);
-            let begun = Instant::now();
-            let words = until(MET_LIMIT, &what, async || {
+            let directory = ctx.cluster.local.node(self.node).data_dir();
+            let description = format!("node {} reports the damage", self.node);
+            let start = Instant::now();
+            let report = poll_until(DETECTION_TIMEOUT, &description, async || {
                 // Data in memory hides the damage, so new files are damaged too: the node reads them when it rewrites them. A node
                 // that was dead may never read its old file again.
-                let is_hidden = self.running || begun.elapsed() > MET_LIMIT / 3;
-                if is_hidden && field.cluster.local.node_mut(self.node).is_running() {
-                    self.strike(&directory)?;
+                let is_latent = self.running || start.elapsed() > DETECTION_TIMEOUT / 3;
+                if is_latent && ctx.cluster.local.node_mut(self.node).is_running() {
+                    self.corrupt_files(&directory)?;
                 }
-                self.has_said_so(field)
+                self.find_report(ctx)
             });
-            let words = words.await?;
+            let report = report.await?;
             Ok(format!(
-                "{} files damaged; node {} logs: {words}",
-                self.struck.len(),
+                "{} files damaged; node {} logs: {report}",
+                self.corrupted.len(),
                 self.node
             ))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         // The node repairs itself; it may only need a restart. The caller waits until the cluster is whole.
-        Box::pin(async move { field.start(&[self.node]) })
+        Box::pin(async move { ctx.start(&[self.node]) })
     }
 }
 
 /// The largest write-ahead log.
-fn log(directory: &Path) -> Result<Option<PathBuf>> {
-    let logs = files(directory)?.into_iter();
+fn largest_wal(directory: &Path) -> Result<Option<PathBuf>> {
+    let logs = list_files(directory)?.into_iter();
     let logs = logs.filter(|file| file.extension().is_some_and(|extension| extension == "log"));
     Ok(logs.max_by_key(|file| fs::metadata(file).map_or(0, |file| file.len())))
 }
 
 /// Table files with applied state, recognized by the column family in their properties.
-fn tables(directory: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = files(directory)?;
+fn state_tables(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut found = list_files(directory)?;
     found.retain(|file| {
         let is_table = file.extension().is_some_and(|extension| extension == "sst");
         is_table
-            && fs::read(file).is_ok_and(|bytes| bytes.windows(STATE.len()).any(|at| at == STATE))
+            && fs::read(file).is_ok_and(|bytes| {
+                bytes
+                    .windows(STATE_TABLE_MARKER.len())
+                    .any(|at| at == STATE_TABLE_MARKER)
+            })
     });
     Ok(found)
 }
 
-fn wound(file: &Path, wound: Wound) -> Result<()> {
-    let open = File::options().read(true).write(true).open(file)?;
-    let bytes = open.metadata()?.len();
-    match wound {
-        Wound::Cut => Ok(open.set_len(bytes / 2)?),
-        Wound::Flip => {
+fn corrupt_file(file: &Path, kind: FileFault) -> Result<()> {
+    let handle = File::options().read(true).write(true).open(file)?;
+    let bytes = handle.metadata()?.len();
+    match kind {
+        FileFault::Truncate => Ok(handle.set_len(bytes / 2)?),
+        FileFault::BitFlip => {
             // The first third of a table holds rows; its index is at the end.
-            let at = bytes / 3;
+            let offset = bytes / 3;
             let mut byte = [0];
-            open.read_exact_at(&mut byte, at)?;
-            Ok(open.write_all_at(&[byte[0] ^ 0x10], at)?)
+            handle.read_exact_at(&mut byte, offset)?;
+            Ok(handle.write_all_at(&[byte[0] ^ 0x10], offset)?)
         }
     }
 }
 
-fn gone(error: &anyhow::Error) -> bool {
+fn is_file_removed(error: &anyhow::Error) -> bool {
     let error = error.downcast_ref::<std::io::Error>();
     error.is_some_and(|error| {
         matches!(
@@ -227,20 +232,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wound_changes_one_bit_or_the_length() {
+    fn corruption_flips_one_bit_or_truncates() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("1.sst");
         fs::write(&file, [7; 90]).unwrap();
-        wound(&file, Wound::Flip).unwrap();
+        corrupt_file(&file, FileFault::BitFlip).unwrap();
         let bytes = fs::read(&file).unwrap();
         let changed: u32 = bytes.iter().map(|byte| (byte ^ 7).count_ones()).sum();
         assert_eq!((bytes.len(), changed), (90, 1));
-        wound(&file, Wound::Cut).unwrap();
+        corrupt_file(&file, FileFault::Truncate).unwrap();
         assert_eq!(fs::read(&file).unwrap().len(), 45);
     }
 
     #[test]
-    fn only_tables_of_states_and_the_fullest_log_are_found() {
+    fn finds_only_state_tables_and_largest_wal() {
         let directory = tempfile::tempdir().unwrap();
         let store = directory.path().join("store");
         fs::create_dir(&store).unwrap();
@@ -252,7 +257,13 @@ mod tests {
         ] {
             fs::write(store.join(name), bytes).unwrap();
         }
-        assert_eq!(tables(directory.path()).unwrap(), [store.join("3.sst")]);
-        assert_eq!(log(directory.path()).unwrap(), Some(store.join("2.log")));
+        assert_eq!(
+            state_tables(directory.path()).unwrap(),
+            [store.join("3.sst")]
+        );
+        assert_eq!(
+            largest_wal(directory.path()).unwrap(),
+            Some(store.join("2.log"))
+        );
     }
 }

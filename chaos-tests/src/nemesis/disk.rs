@@ -10,14 +10,14 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, bail, ensure};
 use tokio::process::Command;
 
-use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::{TestCluster, within};
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use crate::test_cluster::{TestCluster, with_timeout};
 
 /// Size of a node's disk image, a sparse file.
 const SIZE_BYTES: u64 = 1 << 30;
 /// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` for every directory given. One process does it for all, so
 /// that they stop within microseconds. In Perl, which every Debian has, because an ioctl needs unsafe Rust.
-const SHUTDOWN: &str = r#"
+const SHUTDOWN_SCRIPT: &str = r#"
     my @open = map { open(my $d, "<", $_) or die "$_: $!"; $d } @ARGV;
     my $flag = pack("L", 2);
     for (@open) { ioctl($_, 0x8004587d, $flag) or die "ioctl: $!"; }
@@ -28,7 +28,7 @@ const CANARY_BYTES: usize = 1 << 16;
 /// Size of a probe file: too large for a full disk.
 const PROBE_BYTES: usize = 1 << 20;
 /// How many times a disk is filled again before the fault fails. The node may free space meanwhile.
-const FULL_PROBES: usize = 5;
+const FILL_ATTEMPTS: usize = 5;
 const FILLER: &str = "filler";
 
 /// Creates and mounts a file system for every node. The nodes must not have started yet.
@@ -37,7 +37,7 @@ const FILLER: &str = "filler";
 /// Without root, or when a command fails.
 pub async fn prepare(cluster: &TestCluster) -> Result<()> {
     for node in cluster.local.nodes() {
-        let image = image(cluster, node.name());
+        let image = image_path(cluster, node.name());
         File::create(&image)?.set_len(SIZE_BYTES)?;
         fs::create_dir_all(node.data_dir())?;
         run(Command::new("mkfs.ext4")
@@ -51,20 +51,20 @@ pub async fn prepare(cluster: &TestCluster) -> Result<()> {
     Ok(())
 }
 
-fn image(cluster: &TestCluster, name: &str) -> PathBuf {
+fn image_path(cluster: &TestCluster, name: &str) -> PathBuf {
     cluster.directory().join(format!("{name}.ext4"))
 }
 
-async fn mount(image: &Path, at: &Path) -> Result<()> {
+async fn mount(image: &Path, mount_point: &Path) -> Result<()> {
     let mut mount = Command::new("mount");
-    run(mount.args(["-o", "loop"]).arg(image).arg(at)).await
+    run(mount.args(["-o", "loop"]).arg(image).arg(mount_point)).await
 }
 
 /// Unmounts the file systems of [`prepare`], so that their directories can be removed.
 ///
 /// # Errors
 /// When a process has files open on one of them.
-pub async fn take_off(cluster: &TestCluster) -> Result<()> {
+pub async fn unmount_all(cluster: &TestCluster) -> Result<()> {
     for node in cluster.local.nodes() {
         run(Command::new("umount").arg(node.data_dir())).await?;
     }
@@ -72,22 +72,22 @@ pub async fn take_off(cluster: &TestCluster) -> Result<()> {
 }
 
 /// Unmounts a node's disk and mounts it again, as after a reboot. No process may have files open on it.
-async fn mount_again(cluster: &TestCluster, k: u16) -> Result<()> {
+async fn remount(cluster: &TestCluster, k: u16) -> Result<()> {
     let node = cluster.local.node(k);
     run(Command::new("umount").arg(node.data_dir())).await?;
-    mount(&image(cluster, node.name()), &node.data_dir()).await
+    mount(&image_path(cluster, node.name()), &node.data_dir()).await
 }
 
 pub(super) async fn run(command: &mut Command) -> Result<()> {
-    let shown = format!("{:?}", command.as_std());
+    let command_line = format!("{:?}", command.as_std());
     let output = command
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output()
         .await
-        .with_context(|| format!("cannot start {shown}"))?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{shown}: {}", errors.trim());
+        .with_context(|| format!("cannot start {command_line}"))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command_line}: {}", stderr.trim());
     Ok(())
 }
 
@@ -95,7 +95,7 @@ pub(super) async fn run(command: &mut Command) -> Result<()> {
 #[derive(Debug)]
 pub struct PowerLoss {
     all: bool,
-    dark: Vec<u16>,
+    nodes: Vec<u16>,
 }
 
 impl PowerLoss {
@@ -104,7 +104,7 @@ impl PowerLoss {
     pub fn one() -> Self {
         Self {
             all: false,
-            dark: Vec::new(),
+            nodes: Vec::new(),
         }
     }
 
@@ -113,42 +113,41 @@ impl PowerLoss {
     pub fn all() -> Self {
         Self {
             all: true,
-            dark: Vec::new(),
+            nodes: Vec::new(),
         }
     }
 }
 
 impl Fault for PowerLoss {
-    fn name(&self) -> String {
-        let whose = if self.all { "all nodes" } else { "one node" };
-        format!("power loss of {whose}")
+    fn description(&self) -> String {
+        let scope = if self.all { "all nodes" } else { "one node" };
+        format!("power loss of {scope}")
     }
 
     fn keeps_majority(&self) -> bool {
         !self.all
     }
 
-    fn victims(&self) -> Vec<u16> {
-        self.dark.clone()
+    fn targets(&self) -> Vec<u16> {
+        self.nodes.clone()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let count = if self.all { field.nodes() } else { 1 };
-            self.dark = field.any_nodes(count);
-            field
-                .cluster
-                .fault(format!("power loss of {:?}", self.dark));
+            let count = if self.all { ctx.nodes() } else { 1 };
+            self.nodes = ctx.random_nodes(count);
+            ctx.cluster
+                .record_fault(format!("power loss of {:?}", self.nodes));
             let mut shutdown = Command::new("perl");
-            shutdown.args(["-e", SHUTDOWN]);
-            for k in &self.dark {
-                let directory = field.cluster.local.node(*k).data_dir();
+            shutdown.args(["-e", SHUTDOWN_SCRIPT]);
+            for k in &self.nodes {
+                let directory = ctx.cluster.local.node(*k).data_dir();
                 fs::write(directory.join(CANARY), vec![b'c'; CANARY_BYTES])?;
                 shutdown.arg(directory);
             }
             run(&mut shutdown).await?;
-            for k in &self.dark {
-                let node = field.cluster.local.node_mut(*k);
+            for k in &self.nodes {
+                let node = ctx.cluster.local.node_mut(*k);
                 // A node without its disk may already have ended.
                 if node.is_running() {
                     node.kill().await?;
@@ -160,65 +159,64 @@ impl Fault for PowerLoss {
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            for k in &self.dark {
-                mount_again(&field.cluster, *k).await?;
-                let canary = field.cluster.local.node(*k).data_dir().join(CANARY);
-                let kept = fs::read(&canary).unwrap_or_default();
+            for k in &self.nodes {
+                remount(&ctx.cluster, *k).await?;
+                let canary = ctx.cluster.local.node(*k).data_dir().join(CANARY);
+                let contents = fs::read(&canary).unwrap_or_default();
                 ensure!(
-                    kept != vec![b'c'; CANARY_BYTES],
+                    contents != vec![b'c'; CANARY_BYTES],
                     "the disk of node {k} still has unsynced data, so no power was lost"
                 );
                 let _ = fs::remove_file(canary);
             }
             Ok(format!(
                 "unsynced data is gone from the disks of nodes {:?}",
-                self.dark
+                self.nodes
             ))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
-        Box::pin(async move { field.start(&self.dark) })
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move { ctx.start(&self.nodes) })
     }
 }
 
 /// A full disk.
 #[derive(Debug, Default)]
-pub struct Full {
+pub struct DiskFull {
     node: u16,
 }
 
-impl Fault for Full {
-    fn name(&self) -> String {
+impl Fault for DiskFull {
+    fn description(&self) -> String {
         "disk full".to_owned()
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         vec![self.node]
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.node = field.any_leader().await?.0;
-            let filler = field.cluster.local.node(self.node).data_dir().join(FILLER);
-            field
-                .cluster
-                .fault(format!("disk of node {} full", self.node));
+            self.node = ctx.random_leader().await?.0;
+            let filler = ctx.cluster.local.node(self.node).data_dir().join(FILLER);
+            ctx.cluster
+                .record_fault(format!("disk of node {} full", self.node));
             fill(&filler).await;
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let directory = field.cluster.local.node(self.node).data_dir();
+            let directory = ctx.cluster.local.node(self.node).data_dir();
             let (probe, filler) = (directory.join(CANARY), directory.join(FILLER));
-            for _ in 0..FULL_PROBES {
-                let rejected = fs::write(&probe, vec![b'c'; PROBE_BYTES]);
+            for _ in 0..FILL_ATTEMPTS {
+                let written = fs::write(&probe, vec![b'c'; PROBE_BYTES]);
                 let _ = fs::remove_file(&probe);
-                if let Err(error) = rejected {
+                if let Err(error) = written {
                     return Ok(format!(
                         "writing a probe file on node {} failed: {error}",
                         self.node
@@ -231,23 +229,22 @@ impl Fault for Full {
         })
     }
 
-    fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
+    fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
             // Fill the space that the node frees.
-            fill(&field.cluster.local.node(self.node).data_dir().join(FILLER)).await;
+            fill(&ctx.cluster.local.node(self.node).data_dir().join(FILLER)).await;
             Ok(true)
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field
-                .cluster
-                .fault(format!("disk of node {} has free space", self.node));
-            let node = field.cluster.local.node(self.node);
+            ctx.cluster
+                .record_fault(format!("disk of node {} has free space", self.node));
+            let node = ctx.cluster.local.node(self.node);
             fs::remove_file(node.data_dir().join(FILLER))?;
             // A node that could not write may have ended, which the contract allows.
-            field.start(&[self.node])
+            ctx.start(&[self.node])
         })
     }
 }
@@ -255,9 +252,14 @@ impl Fault for Full {
 /// Fills the disk until nothing more fits, in steps of 1 MiB, then of 4 KiB.
 async fn fill(filler: &Path) {
     let target = format!("of={}", filler.display());
-    for step in ["bs=1M", "bs=4k"] {
+    for block_size in ["bs=1M", "bs=4k"] {
         let mut fill = Command::new("dd");
-        fill.args(["if=/dev/zero", step, "oflag=append", "conv=notrunc,fsync"]);
+        fill.args([
+            "if=/dev/zero",
+            block_size,
+            "oflag=append",
+            "conv=notrunc,fsync",
+        ]);
         // `dd` fails when the disk is full, which is the goal.
         let _ = run(fill.arg(&target)).await;
     }
@@ -265,44 +267,43 @@ async fn fill(filler: &Path) {
 
 /// A file system that becomes read-only.
 #[derive(Debug, Default)]
-pub struct ReadOnly {
+pub struct ReadOnlyDisk {
     node: u16,
 }
 
-impl Fault for ReadOnly {
-    fn name(&self) -> String {
+impl Fault for ReadOnlyDisk {
+    fn description(&self) -> String {
         "file system read-only".to_owned()
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         vec![self.node]
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.node = field.any_leader().await?.0;
-            field
-                .cluster
-                .fault(format!("disk of node {} read-only", self.node));
-            let directory = field.cluster.local.node(self.node).data_dir();
+            self.node = ctx.random_leader().await?.0;
+            ctx.cluster
+                .record_fault(format!("disk of node {} read-only", self.node));
+            let directory = ctx.cluster.local.node(self.node).data_dir();
             let mut abort = Command::new("mount");
             run(abort.args(["-o", "remount,abort"]).arg(directory)).await
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let node = field.cluster.local.node_mut(self.node);
-            let rejected = fs::write(node.data_dir().join(CANARY), b"c");
-            let Err(error) = rejected else {
+            let node = ctx.cluster.local.node_mut(self.node);
+            let written = fs::write(node.data_dir().join(CANARY), b"c");
+            let Err(error) = written else {
                 bail!("the disk of node {} still accepts writes", self.node);
             };
-            let ended = within(
-                EFFECT_LIMIT,
+            let exit = with_timeout(
+                EFFECT_TIMEOUT,
                 "the exit of a node that cannot write",
                 node.wait(),
             );
-            let status = ended.await??;
+            let status = exit.await??;
             ensure!(
                 !status.success(),
                 "node {} ended with exit code 0 although it could not write",
@@ -315,10 +316,10 @@ impl Fault for ReadOnly {
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            mount_again(&field.cluster, self.node).await?;
-            field.start(&[self.node])
+            remount(&ctx.cluster, self.node).await?;
+            ctx.start(&[self.node])
         })
     }
 }

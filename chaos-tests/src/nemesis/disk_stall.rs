@@ -11,19 +11,19 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::disk::{CANARY, run};
-use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::within;
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use crate::test_cluster::with_timeout;
 
 /// A sync that takes longer than this counts as hanging.
-const STANDSTILL: Duration = Duration::from_secs(1);
+const HANG_THRESHOLD: Duration = Duration::from_secs(1);
 /// Duration of one stall of [`Pace::Stalls`].
-const STALL: Duration = Duration::from_millis(500);
+const STALL_DURATION: Duration = Duration::from_millis(500);
 /// A slow disk is frozen for `SLOW_PAUSE`, then works for `SLOW_MOMENT`, and so on.
-const SLOW_PAUSE: Duration = Duration::from_millis(60);
-const SLOW_MOMENT: Duration = Duration::from_millis(10);
+const SLOW_FROZEN_TIME: Duration = Duration::from_millis(60);
+const SLOW_THAWED_TIME: Duration = Duration::from_millis(10);
 /// Calls `FIFREEZE` and `FITHAW` in turn until its standard input ends, also because the test died, so no disk stays frozen.
 /// One process does it all: on a busy machine, starting one for each call takes longer than `SLOW_MOMENT`.
-const SLOW: &str = r#"
+const SLOW_SCRIPT: &str = r#"
     my ($directory, $pause, $moment) = @ARGV;
     open(my $d, "<", $directory) or die "$directory: $!";
     my $over = 0;
@@ -38,76 +38,76 @@ const SLOW: &str = r#"
 "#;
 /// Number of synced writes that measure a slow disk, and by how much their median must grow.
 const SLOW_PROBES: usize = 15;
-const SLOW_MIDDLE: Duration = Duration::from_millis(10);
+const SLOW_MEDIAN_INCREASE: Duration = Duration::from_millis(10);
 /// Pause between two of these writes, so that they do not all meet the same phase of the freeze.
-const SLOW_STEP: Duration = Duration::from_millis(23);
+const SLOW_PROBE_INTERVAL: Duration = Duration::from_millis(23);
 
 /// How long a disk stops answering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum StallMode {
     /// Until it is healed.
-    Hangs,
+    Hang,
     /// For 500 ms, repeatedly.
-    Stalls,
+    Intermittent,
     /// Most of the time.
     Slow,
 }
 
 /// A disk that stops answering, permanently or repeatedly.
 #[derive(Debug)]
-pub struct Frozen {
-    pace: Pace,
+pub struct DiskStall {
+    mode: StallMode,
     node: u16,
     probe: Option<Child>,
     /// Directory of the frozen disk. A process that touches it cannot even be killed, so the disk must be thawed however the
     /// run ends.
-    hanging: Option<PathBuf>,
-    slowly: Option<Child>,
+    frozen_dir: Option<PathBuf>,
+    freezer: Option<Child>,
     /// Median duration of a synced write before the fault.
-    usually: Duration,
+    baseline_latency: Duration,
 }
 
-impl Frozen {
+impl DiskStall {
     /// A disk of this pace.
     #[must_use]
-    pub fn new(pace: Pace) -> Self {
+    pub fn new(mode: StallMode) -> Self {
         Self {
-            pace,
+            mode,
             node: 0,
             probe: None,
-            hanging: None,
-            slowly: None,
-            usually: Duration::ZERO,
+            frozen_dir: None,
+            freezer: None,
+            baseline_latency: Duration::ZERO,
         }
     }
 
-    fn canary(&self, field: &Field) -> PathBuf {
-        field.cluster.local.node(self.node).data_dir().join(CANARY)
+    fn canary_path(&self, ctx: &FaultContext) -> PathBuf {
+        ctx.cluster.local.node(self.node).data_dir().join(CANARY)
     }
 
-    async fn freeze(&self, field: &Field, flag: &str) -> Result<()> {
-        freeze(&field.cluster.local.node(self.node).data_dir(), flag).await
+    async fn freeze(&self, ctx: &FaultContext, flag: &str) -> Result<()> {
+        freeze(&ctx.cluster.local.node(self.node).data_dir(), flag).await
     }
 
-    fn write(&self, field: &Field) -> Result<Child> {
+    fn spawn_write(&self, ctx: &FaultContext) -> Result<Child> {
         let mut write = Command::new("dd");
-        let target = format!("of={}", self.canary(field).display());
+        let target = format!("of={}", self.canary_path(ctx).display());
         write.args(["if=/dev/zero", "bs=4k", "count=1", "conv=fsync", &target]);
         write.stdin(Stdio::null()).stderr(Stdio::null());
         Ok(write.spawn()?)
     }
 
     /// Freezes the disk for [`STALL`], and checks that a write waits for the thaw.
-    async fn stall(&self, field: &Field) -> Result<()> {
-        self.freeze(field, "--freeze").await?;
-        let written = self.write(field);
-        sleep(STALL).await;
-        let ended = written.map(|mut written| (written.try_wait(), written));
-        self.freeze(field, "--unfreeze").await?;
-        let (early, mut written) = ended?;
-        ensure!(early?.is_none(), "a write completed on a frozen disk");
-        let status = within(
-            EFFECT_LIMIT,
+    async fn stall(&self, ctx: &FaultContext) -> Result<()> {
+        self.freeze(ctx, "--freeze").await?;
+        let written = self.spawn_write(ctx);
+        sleep(STALL_DURATION).await;
+        let exit = written.map(|mut written| (written.try_wait(), written));
+        self.freeze(ctx, "--unfreeze").await?;
+        let (early_exit, mut written) = exit?;
+        ensure!(early_exit?.is_none(), "a write completed on a frozen disk");
+        let status = with_timeout(
+            EFFECT_TIMEOUT,
             "the end of a write after a stall",
             written.wait(),
         )
@@ -117,137 +117,146 @@ impl Frozen {
     }
 
     /// Measures synced writes: their median and their maximum.
-    async fn measure(&self, field: &Field) -> Result<(Duration, Duration)> {
-        let canary = self.canary(field);
+    async fn measure(&self, ctx: &FaultContext) -> Result<(Duration, Duration)> {
+        let canary = self.canary_path(ctx);
         let measured = tokio::task::spawn_blocking(move || -> Result<Vec<Duration>> {
-            let mut took = Vec::new();
+            let mut latencies = Vec::new();
             for _ in 0..SLOW_PROBES {
                 let start = std::time::Instant::now();
                 let mut file = File::create(&canary)?;
                 file.write_all(&[b'c'; 4096])?;
                 file.sync_all()?;
-                took.push(start.elapsed());
-                std::thread::sleep(SLOW_STEP);
+                latencies.push(start.elapsed());
+                std::thread::sleep(SLOW_PROBE_INTERVAL);
             }
-            Ok(took)
+            Ok(latencies)
         });
-        let mut took = measured.await??;
-        took.sort_unstable();
-        Ok((took[took.len() / 2], took[took.len() - 1]))
+        let mut latencies = measured.await??;
+        latencies.sort_unstable();
+        Ok((
+            latencies[latencies.len() / 2],
+            latencies[latencies.len() - 1],
+        ))
     }
 
-    async fn prove_slow(&self, field: &Field) -> Result<String> {
-        let (middle, worst) = self.measure(field).await?;
-        let (node, usually) = (self.node, self.usually);
+    async fn verify_slow(&self, ctx: &FaultContext) -> Result<String> {
+        let (median, max) = self.measure(ctx).await?;
+        let (node, baseline_latency) = (self.node, self.baseline_latency);
         ensure!(
-            middle >= usually + SLOW_MIDDLE,
-            "the median of a synced write on node {node} is {middle:?}; before the fault it was {usually:?}"
+            median >= baseline_latency + SLOW_MEDIAN_INCREASE,
+            "the median of a synced write on node {node} is {median:?}; before the fault it was {baseline_latency:?}"
         );
         Ok(format!(
-            "synced writes on node {node}: median {middle:?}, maximum {worst:?}; median before the fault {usually:?}"
+            "synced writes on node {node}: median {median:?}, maximum {max:?}; median before the fault {baseline_latency:?}"
         ))
     }
 }
 
-impl Fault for Frozen {
-    fn name(&self) -> String {
-        match self.pace {
-            Pace::Hangs => "disk that hangs".to_owned(),
-            Pace::Stalls => format!("disk that stalls for {STALL:?} repeatedly"),
-            Pace::Slow => format!("disk that stops answering for {SLOW_PAUSE:?} at a time"),
+impl Fault for DiskStall {
+    fn description(&self) -> String {
+        match self.mode {
+            StallMode::Hang => "disk that hangs".to_owned(),
+            StallMode::Intermittent => {
+                format!("disk that stalls for {STALL_DURATION:?} repeatedly")
+            }
+            StallMode::Slow => {
+                format!("disk that stops answering for {SLOW_FROZEN_TIME:?} at a time")
+            }
         }
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         vec![self.node]
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.node = field.any_leader().await?.0;
-            let words = format!("{} of node {}", self.name(), self.node);
-            field.cluster.fault(words);
-            match self.pace {
-                Pace::Stalls => self.stall(field).await?,
-                Pace::Hangs => {
-                    self.hanging = Some(field.cluster.local.node(self.node).data_dir());
-                    self.freeze(field, "--freeze").await?;
-                    self.probe = Some(self.write(field)?);
+            self.node = ctx.random_leader().await?.0;
+            let description = format!("{} of node {}", self.description(), self.node);
+            ctx.cluster.record_fault(description);
+            match self.mode {
+                StallMode::Intermittent => self.stall(ctx).await?,
+                StallMode::Hang => {
+                    self.frozen_dir = Some(ctx.cluster.local.node(self.node).data_dir());
+                    self.freeze(ctx, "--freeze").await?;
+                    self.probe = Some(self.spawn_write(ctx)?);
                 }
-                Pace::Slow => {
-                    self.usually = self.measure(field).await?.0;
+                StallMode::Slow => {
+                    self.baseline_latency = self.measure(ctx).await?.0;
                     let mut slow = Command::new("perl");
-                    slow.args(["-e", SLOW])
-                        .arg(field.cluster.local.node(self.node).data_dir())
-                        .args([SLOW_PAUSE, SLOW_MOMENT].map(|time| time.as_secs_f64().to_string()));
-                    self.slowly = Some(slow.stdin(Stdio::piped()).spawn()?);
+                    slow.args(["-e", SLOW_SCRIPT])
+                        .arg(ctx.cluster.local.node(self.node).data_dir())
+                        .args(
+                            [SLOW_FROZEN_TIME, SLOW_THAWED_TIME]
+                                .map(|time| time.as_secs_f64().to_string()),
+                        );
+                    self.freezer = Some(slow.stdin(Stdio::piped()).spawn()?);
                 }
             }
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let node = self.node;
             let Some(probe) = &mut self.probe else {
-                return match self.pace {
-                    Pace::Slow => self.prove_slow(field).await,
-                    Pace::Stalls | Pace::Hangs => {
-                        Ok(format!("a write on node {node} waited {STALL:?}"))
+                return match self.mode {
+                    StallMode::Slow => self.verify_slow(ctx).await,
+                    StallMode::Intermittent | StallMode::Hang => {
+                        Ok(format!("a write on node {node} waited {STALL_DURATION:?}"))
                     }
                 };
             };
             ensure!(
-                timeout(STANDSTILL, probe.wait()).await.is_err(),
+                timeout(HANG_THRESHOLD, probe.wait()).await.is_err(),
                 "a write on node {node} completed"
             );
             Ok(format!(
-                "a write on node {node} hangs for more than {STANDSTILL:?}"
+                "a write on node {node} hangs for more than {HANG_THRESHOLD:?}"
             ))
         })
     }
 
-    fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
+    fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            if self.pace == Pace::Stalls {
-                self.stall(field).await?;
+            if self.mode == StallMode::Intermittent {
+                self.stall(ctx).await?;
             }
             Ok(true)
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field
-                .cluster
-                .fault(format!("disk of node {} answers again", self.node));
-            if let Some(mut slow) = self.slowly.take() {
+            ctx.cluster
+                .record_fault(format!("disk of node {} answers again", self.node));
+            if let Some(mut slow) = self.freezer.take() {
                 drop(slow.stdin.take());
-                let ended = within(
-                    EFFECT_LIMIT,
+                let exit = with_timeout(
+                    EFFECT_TIMEOUT,
                     "the end of the process that freezes the disk",
                     slow.wait(),
                 )
                 .await??;
                 ensure!(
-                    ended.success(),
-                    "the process that freezes the disk failed: {ended}"
+                    exit.success(),
+                    "the process that freezes the disk failed: {exit}"
                 );
             }
             if let Some(mut probe) = self.probe.take() {
-                self.freeze(field, "--unfreeze").await?;
-                self.hanging = None;
-                within(EFFECT_LIMIT, "the end of the probe write", probe.wait()).await??;
+                self.freeze(ctx, "--unfreeze").await?;
+                self.frozen_dir = None;
+                with_timeout(EFFECT_TIMEOUT, "the end of the probe write", probe.wait()).await??;
             }
-            field.start(&[self.node])
+            ctx.start(&[self.node])
         })
     }
 }
 
-impl Drop for Frozen {
+impl Drop for DiskStall {
     fn drop(&mut self) {
-        if let Some(directory) = self.hanging.take() {
+        if let Some(directory) = self.frozen_dir.take() {
             let mut thaw = std::process::Command::new("fsfreeze");
             // An error cannot be reported here.
             let _ = thaw.arg("--unfreeze").arg(directory).status();

@@ -5,31 +5,31 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 
-use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::until;
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use crate::test_cluster::poll_until;
 
 /// Metric of the node: the role of each of its replicas.
-const ROLE: &str = "roost_raft_role";
+const ROLE_METRIC: &str = "roost_raft_role";
 
 /// A node that starts again on an empty disk. The heal puts the old disk back.
 #[derive(Debug, Default)]
-pub struct Wiped {
+pub struct DiskWipe {
     node: u16,
 }
 
-impl Wiped {
-    fn aside(&self, field: &Field) -> PathBuf {
-        field.cluster.directory().join(format!("old-{}", self.node))
+impl DiskWipe {
+    fn saved_dir(&self, ctx: &FaultContext) -> PathBuf {
+        ctx.cluster.directory().join(format!("old-{}", self.node))
     }
 
     /// Checks that the node is not ready and has no replica, so that it cannot vote.
-    async fn stays_out(&self, field: &Field) -> Result<()> {
-        let response = field.cluster.local.node(self.node).get("/readyz").await?;
+    async fn check_excluded(&self, ctx: &FaultContext) -> Result<()> {
+        let response = ctx.cluster.local.node(self.node).get("/readyz").await?;
         ensure!(
             response.status != 200,
             "the wiped node reports that it is ready"
         );
-        let role = field.cluster.metric(self.node, ROLE).await?;
+        let role = ctx.cluster.metric(self.node, ROLE_METRIC).await?;
         ensure!(role.unwrap_or(0.0) == 0.0, "the wiped node has a replica");
         Ok(())
     }
@@ -54,36 +54,35 @@ impl Wiped {
     }
 }
 
-impl Fault for Wiped {
-    fn name(&self) -> String {
+impl Fault for DiskWipe {
+    fn description(&self) -> String {
         "disk wiped, node started again".to_owned()
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         vec![self.node]
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.node = field.bad_disk()?;
-            field
-                .cluster
-                .fault(format!("disk of node {} wiped", self.node));
-            let aside = self.aside(field);
-            let node = field.cluster.local.node_mut(self.node);
+            self.node = ctx.bad_disk_node()?;
+            ctx.cluster
+                .record_fault(format!("disk of node {} wiped", self.node));
+            let saved_dir = self.saved_dir(ctx);
+            let node = ctx.cluster.local.node_mut(self.node);
             node.kill().await?;
-            fs::create_dir_all(&aside)?;
-            Self::move_all(&node.data_dir(), &aside)?;
+            fs::create_dir_all(&saved_dir)?;
+            Self::move_all(&node.data_dir(), &saved_dir)?;
             node.start()?;
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let node = field.cluster.local.node(self.node);
-            let why = until(
-                EFFECT_LIMIT,
+            let node = ctx.cluster.local.node(self.node);
+            let reason = poll_until(
+                EFFECT_TIMEOUT,
                 "the wiped node says why it is not ready",
                 async || {
                     let Ok(response) = node.get("/readyz").await else {
@@ -93,39 +92,40 @@ impl Fault for Wiped {
                         response.status != 200,
                         "the wiped node reports that it is ready"
                     );
-                    let why = response.body.trim().to_owned();
+                    let reason = response.body.trim().to_owned();
                     // Every node answers this in its first moments.
-                    Ok(Some(why).filter(|why| !why.is_empty() && !why.contains("is starting")))
+                    Ok(Some(reason)
+                        .filter(|reason| !reason.is_empty() && !reason.contains("is starting")))
                 },
             );
-            let why = why.await?;
-            self.stays_out(field).await?;
+            let reason = reason.await?;
+            self.check_excluded(ctx).await?;
             Ok(format!(
-                "node {} is not ready and has no replica that could vote: {why}",
+                "node {} is not ready and has no replica that could vote: {reason}",
                 self.node
             ))
         })
     }
 
-    fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
+    fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            self.stays_out(field).await?;
+            self.check_excluded(ctx).await?;
             Ok(true)
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let aside = self.aside(field);
-            let node = field.cluster.local.node_mut(self.node);
+            let saved_dir = self.saved_dir(ctx);
+            let node = ctx.cluster.local.node_mut(self.node);
             node.kill().await?;
             let directory = node.data_dir();
-            let gone = field.cluster.directory().join("gone");
-            fs::create_dir_all(&gone)?;
-            Self::move_all(&directory, &gone)?;
-            Self::move_all(&aside, &directory)?;
-            fs::remove_dir_all(gone)?;
-            field.start(&[self.node])
+            let discard_dir = ctx.cluster.directory().join("gone");
+            fs::create_dir_all(&discard_dir)?;
+            Self::move_all(&directory, &discard_dir)?;
+            Self::move_all(&saved_dir, &directory)?;
+            fs::remove_dir_all(discard_dir)?;
+            ctx.start(&[self.node])
         })
     }
 }

@@ -8,13 +8,13 @@ use rand::Rng as _;
 use roost_client::{Accounts, Client, SendOptions};
 use tokio::task::JoinSet;
 
-use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::until;
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use crate::test_cluster::poll_until;
 
 /// Groups that are flooded at the same time.
 const GROUPS: usize = 3;
 /// Numbers without an account in each of them.
-const ABSENT: u32 = 400;
+const UNREGISTERED_MEMBERS: u32 = 400;
 const BODY_BYTES: usize = 16 << 10;
 /// The client lets at most 1,024 messages wait for their answers, so the groups have taken the others.
 const SENT_MIN: u64 = 3_000;
@@ -22,33 +22,34 @@ const SENT_MIN: u64 = 3_000;
 /// A flood of messages to groups in which nearly nobody has an account. The nodes under test limit no rate, so this is worse than what a
 /// user can do. The users of the load must not notice.
 #[derive(Debug, Default)]
-pub struct Crowd {
+pub struct GroupFlood {
     flood: JoinSet<()>,
     sent: Arc<AtomicU64>,
 }
 
-impl Fault for Crowd {
-    fn name(&self) -> String {
+impl Fault for GroupFlood {
+    fn description(&self) -> String {
         "a user floods groups of numbers without accounts".to_owned()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let number = field.chance.random_range(1_000_000..9_000_000_u32);
-            let cluster = &field.cluster;
-            cluster.fault(self.name());
-            let person =
+            let number = ctx.rng.random_range(1_000_000..9_000_000_u32);
+            let cluster = &ctx.cluster;
+            cluster.record_fault(self.description());
+            let add_user =
                 async |number| cluster.add_device(&format!("+4917{number}"), "phone").await;
-            let (stranger, listener) = (person(number).await?, person(number + 1).await?);
+            let (attacker, listener) = (add_user(number).await?, add_user(number + 1).await?);
             let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-            let owner = accounts.login(&stranger)?;
+            let owner = accounts.login(&attacker)?;
             let mut groups = Vec::new();
             for _ in 0..GROUPS {
-                let absent = (0..ABSENT).map(|n| format!("+4916{}", number + n));
-                let members = absent.chain([listener.user.clone()]).collect();
+                let unregistered =
+                    (0..UNREGISTERED_MEMBERS).map(|n| format!("+4916{}", number + n));
+                let members = unregistered.chain([listener.user.clone()]).collect();
                 groups.push(owner.create_group("Crowd", members).await?.group);
             }
-            let client = Client::connect(cluster.anywhere(&stranger))?;
+            let client = Client::connect(cluster.client_options(&attacker))?;
             let count = Arc::clone(&self.sent);
             self.flood.spawn(async move {
                 for group in groups.iter().cycle() {
@@ -64,9 +65,9 @@ impl Fault for Crowd {
         })
     }
 
-    fn prove<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            until(EFFECT_LIMIT, "the groups take the flood", async || {
+            poll_until(EFFECT_TIMEOUT, "the groups take the flood", async || {
                 let sent = self.sent.load(Ordering::Relaxed);
                 Ok((sent >= SENT_MIN).then(|| format!("{sent} messages were sent")))
             })
@@ -74,9 +75,9 @@ impl Fault for Crowd {
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault("the flood of the groups ends");
+            ctx.cluster.record_fault("the flood of the groups ends");
             ensure!(
                 self.flood.try_join_next().is_none(),
                 "the flood ended too early"

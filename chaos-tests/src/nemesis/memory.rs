@@ -5,40 +5,40 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
-use super::{EFFECT_LIMIT, Fault, Field, Step};
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
 use crate::hosts::sandbox;
-use crate::test_cluster::until;
+use crate::test_cluster::poll_until;
 
 /// Memory that the node may take in addition, including its share of the page cache.
-const MORE_BYTES: u64 = 8 << 20;
+const HEADROOM_BYTES: u64 = 8 << 20;
 
 /// A control group with a memory limit, into which a node is moved.
 #[derive(Debug, Default)]
 pub struct MemoryLimit {
     node: u16,
-    group: Option<PathBuf>,
+    cgroup: Option<PathBuf>,
 }
 
 impl MemoryLimit {
     /// Moves the node out of the control group, if it still runs, and removes the group. Fails while the kernel still cleans
     /// up a process that it killed in the group; the caller may try again.
-    fn lift(&mut self) -> Result<()> {
-        let Some(group) = &self.group else {
+    fn remove_limit(&mut self) -> Result<()> {
+        let Some(cgroup) = &self.cgroup else {
             return Ok(());
         };
-        let inside = fs::read_to_string(group.join("cgroup.procs"))?;
-        for process in inside.lines() {
+        let pids = fs::read_to_string(cgroup.join("cgroup.procs"))?;
+        for pid in pids.lines() {
             // The process may end at this moment.
-            let _ = fs::write(sandbox::memory_groups().join("cgroup.procs"), process);
+            let _ = fs::write(sandbox::memory_cgroup_root().join("cgroup.procs"), pid);
         }
-        fs::remove_dir(group).with_context(|| format!("removing {}", group.display()))?;
-        self.group = None;
+        fs::remove_dir(cgroup).with_context(|| format!("removing {}", cgroup.display()))?;
+        self.cgroup = None;
         Ok(())
     }
 
-    fn count(&self, file: &str) -> Result<u64> {
-        let group = self.group.as_ref().context("there is no memory limit")?;
-        let text = fs::read_to_string(group.join(file))?;
+    fn read_counter(&self, file: &str) -> Result<u64> {
+        let cgroup = self.cgroup.as_ref().context("there is no memory limit")?;
+        let text = fs::read_to_string(cgroup.join(file))?;
         text.trim()
             .parse()
             .context("the file of the control group holds no number")
@@ -48,49 +48,51 @@ impl MemoryLimit {
 impl Drop for MemoryLimit {
     fn drop(&mut self) {
         // Only needed after a failure. The outer process removes what cannot be removed here.
-        let _ = self.lift();
+        let _ = self.remove_limit();
     }
 }
 
 impl Fault for MemoryLimit {
-    fn name(&self) -> String {
-        format!("memory limit: {} MiB more", MORE_BYTES >> 20)
+    fn description(&self) -> String {
+        format!("memory limit: {} MiB more", HEADROOM_BYTES >> 20)
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         vec![self.node]
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.node = field.any_leader().await?.0;
-            let process = field.cluster.local.node(self.node).pid();
-            let process = process.context("no process")?;
-            field
-                .cluster
-                .fault(format!("memory limit on node {}", self.node));
-            let group = sandbox::memory_groups().join(sandbox::group_name());
-            fs::create_dir(&group).with_context(|| format!("making {}", group.display()))?;
-            self.group = Some(group.clone());
-            fs::write(group.join("memory.limit_in_bytes"), MORE_BYTES.to_string())?;
-            fs::write(group.join("cgroup.procs"), process.to_string())?;
+            self.node = ctx.random_leader().await?.0;
+            let pid = ctx.cluster.local.node(self.node).pid();
+            let pid = pid.context("no process")?;
+            ctx.cluster
+                .record_fault(format!("memory limit on node {}", self.node));
+            let cgroup = sandbox::memory_cgroup_root().join(sandbox::cgroup_name());
+            fs::create_dir(&cgroup).with_context(|| format!("making {}", cgroup.display()))?;
+            self.cgroup = Some(cgroup.clone());
+            fs::write(
+                cgroup.join("memory.limit_in_bytes"),
+                HEADROOM_BYTES.to_string(),
+            )?;
+            fs::write(cgroup.join("cgroup.procs"), pid.to_string())?;
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let hit = until(
-                EFFECT_LIMIT,
+            let hit = poll_until(
+                EFFECT_TIMEOUT,
                 "the node reaches its memory limit",
                 async || {
-                    let hits = self.count("memory.failcnt")?;
+                    let hits = self.read_counter("memory.failcnt")?;
                     Ok((hits > 0).then_some(hits))
                 },
             );
             let hits = hit.await?;
-            let lives = field.cluster.local.node_mut(self.node).is_running();
-            let state = if lives {
+            let is_running = ctx.cluster.local.node_mut(self.node).is_running();
+            let state = if is_running {
                 "it still runs"
             } else {
                 "the kernel killed it"
@@ -102,16 +104,15 @@ impl Fault for MemoryLimit {
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field
-                .cluster
-                .fault(format!("no memory limit on node {}", self.node));
-            until(EFFECT_LIMIT, "the memory limit is removed", async || {
-                Ok(self.lift().ok())
+            ctx.cluster
+                .record_fault(format!("no memory limit on node {}", self.node));
+            poll_until(EFFECT_TIMEOUT, "the memory limit is removed", async || {
+                Ok(self.remove_limit().ok())
             })
             .await?;
-            field.start(&[self.node])
+            ctx.start(&[self.node])
         })
     }
 }

@@ -33,50 +33,50 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
-use crate::hosts::{Arrivals, Hosts, PACKET_BYTES};
-use crate::test_cluster::{TestCluster, until};
+use crate::hosts::{Hosts, PACKET_BYTES, ProbeResult};
+use crate::test_cluster::{TestCluster, poll_until};
 
 /// Time-out of a probe packet, on a link that must be whole and on one that must be cut.
-const PROBE_PATIENCE: Duration = Duration::from_millis(300);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const PROBE_PACKETS: usize = 10;
 /// Limit for an effect to show: a new leader, a dead process.
-pub(crate) const EFFECT_LIMIT: Duration = Duration::from_secs(20);
+pub(crate) const EFFECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Limit until every shard has all its replicas again.
-const WHOLE_LIMIT: Duration = Duration::from_secs(90);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Directory in which a node keeps its damaged store until its rebuild is complete.
-const SET_ASIDE: &str = "store.damaged";
+const QUARANTINE_DIR: &str = "store.damaged";
 /// How many times `wait_whole` starts nodes that ended by themselves.
-const STARTS_MAX: usize = 4;
+const RESTARTS_MAX: usize = 4;
 
 /// The cluster under test and the faults' shared state.
 #[derive(Debug)]
-pub struct Field {
+pub struct FaultContext {
     /// The cluster.
     pub cluster: TestCluster,
     /// Hosts and links that the nodes run on.
     pub hosts: Hosts,
     /// Random numbers, seeded by the run.
-    pub chance: StdRng,
+    pub rng: StdRng,
     /// Users of the workload, to look up the leaders of their shards.
     pub users: Vec<String>,
     /// Nodes that an active fault has struck. Other faults leave them alone.
-    pub struck: Vec<u16>,
+    pub faulted: Vec<u16>,
     /// The nodes of the cluster. Other hosts have no node yet, or one that has left.
     pub members: Vec<u16>,
     /// Replicas of each shard.
     pub replicas: usize,
     /// The node whose disk is damaged, once there is one. Damage may stay undetected until it is read. With a second damaged
     /// node a shard could lose its majority.
-    pub bad_disk: Option<u16>,
+    pub bad_disk_node: Option<u16>,
 }
 
 /// A step of a fault.
-pub type Step<'a, T = ()> = LocalBoxFuture<'a, Result<T>>;
+pub type FaultFuture<'a, T = ()> = LocalBoxFuture<'a, Result<T>>;
 
 /// A fault that can be injected, proved and healed.
 pub trait Fault {
     /// Description of the fault.
-    fn name(&self) -> String;
+    fn description(&self) -> String;
 
     /// Whether a majority of every shard's replicas stays up and connected.
     fn keeps_majority(&self) -> bool {
@@ -85,31 +85,31 @@ pub trait Fault {
 
     /// Whether the cluster repairs the damage by itself as soon as it detects it. Such a fault lasts until the cluster is
     /// whole, not for a set time.
-    fn mends_itself(&self) -> bool {
+    fn is_self_healing(&self) -> bool {
         false
     }
 
     /// Nodes that no other fault may strike until this one is healed. Known once it is injected.
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         Vec::new()
     }
 
     /// Injects the fault.
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a>;
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a>;
 
     /// Proves that the fault has an effect, and returns the evidence.
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String>;
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String>;
 
     /// Called repeatedly while the fault lasts. Returns true when the fault has completed all its steps.
-    fn go_on<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a, bool> {
+    fn advance<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async { Ok(true) })
     }
 
     /// Removes the fault. The caller waits until the cluster has recovered.
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a>;
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a>;
 }
 
-impl Field {
+impl FaultContext {
     /// How many hosts for nodes there are.
     #[must_use]
     pub fn nodes(&self) -> u16 {
@@ -123,19 +123,19 @@ impl Field {
     }
 
     /// Any node that no other fault has struck.
-    pub fn any_node(&mut self) -> u16 {
-        let whole = self.others(&self.struck);
-        whole[self.chance.random_range(0..whole.len())]
+    pub fn random_node(&mut self) -> u16 {
+        let candidates = self.members_except(&self.faulted);
+        candidates[self.rng.random_range(0..candidates.len())]
     }
 
     /// `count` different nodes that no other fault has struck, in random order.
-    pub fn any_nodes(&mut self, count: u16) -> Vec<u16> {
-        let mut nodes = self.others(&self.struck);
+    pub fn random_nodes(&mut self, count: u16) -> Vec<u16> {
+        let mut nodes = self.members_except(&self.faulted);
         while nodes.len() > usize::from(count) {
-            let place = self.chance.random_range(0..nodes.len());
-            nodes.swap_remove(place);
+            let index = self.rng.random_range(0..nodes.len());
+            nodes.swap_remove(index);
         }
-        nodes.shuffle(&mut self.chance);
+        nodes.shuffle(&mut self.rng);
         nodes
     }
 
@@ -144,19 +144,19 @@ impl Field {
     ///
     /// # Errors
     /// When another fault has struck that node.
-    pub fn bad_disk(&mut self) -> Result<u16> {
-        let mut nodes = self.any_nodes(self.nodes());
-        nodes.retain(|node| *node != 1 && self.bad_disk.is_none_or(|bad| bad == *node));
+    pub fn bad_disk_node(&mut self) -> Result<u16> {
+        let mut nodes = self.random_nodes(self.nodes());
+        nodes.retain(|node| *node != 1 && self.bad_disk_node.is_none_or(|bad| bad == *node));
         let node = nodes
             .pop()
             .context("another fault has struck the node with the damaged disk")?;
-        self.bad_disk = Some(node);
+        self.bad_disk_node = Some(node);
         Ok(node)
     }
 
     /// All nodes of the cluster except these.
     #[must_use]
-    pub fn others(&self, nodes: &[u16]) -> Vec<u16> {
+    pub fn members_except(&self, nodes: &[u16]) -> Vec<u16> {
         let members = self.members.iter().copied();
         members.filter(|node| !nodes.contains(node)).collect()
     }
@@ -165,17 +165,17 @@ impl Field {
     ///
     /// # Errors
     /// When no such leader is found in time.
-    pub async fn any_leader(&mut self) -> Result<(u16, String)> {
-        let place = self.chance.random_range(0..self.users.len());
+    pub async fn random_leader(&mut self) -> Result<(u16, String)> {
+        let index = self.rng.random_range(0..self.users.len());
         let mut users = self.users.clone();
-        users.rotate_left(place);
-        until(
-            EFFECT_LIMIT,
+        users.rotate_left(index);
+        poll_until(
+            EFFECT_TIMEOUT,
             "a leader that no other fault has struck",
             async || {
                 for user in &users {
                     let leader = self.cluster.leader_of(user).await?;
-                    if !self.struck.contains(&leader) {
+                    if !self.faulted.contains(&leader) {
                         return Ok(Some((leader, user.clone())));
                     }
                 }
@@ -189,9 +189,9 @@ impl Field {
     ///
     /// # Errors
     /// When they cannot be sent.
-    pub async fn probe(&self, from: u16, to: u16) -> Result<Arrivals> {
+    pub async fn probe(&self, from: u16, to: u16) -> Result<ProbeResult> {
         self.hosts
-            .probe(from, to, PROBE_PACKETS, PACKET_BYTES, PROBE_PATIENCE)
+            .probe(from, to, PROBE_PACKETS, PACKET_BYTES, PROBE_TIMEOUT)
             .await
     }
 
@@ -199,13 +199,13 @@ impl Field {
     ///
     /// # Errors
     /// When a packet arrives.
-    pub async fn prove_cut(&self, from: u16, to: u16) -> Result<()> {
-        let arrivals = self.probe(from, to).await?;
+    pub async fn verify_link_down(&self, from: u16, to: u16) -> Result<()> {
+        let result = self.probe(from, to).await?;
         ensure!(
-            arrivals.none(),
+            result.all_lost(),
             "the link from host {from} to host {to} is not cut: {} of {} packets arrived",
-            arrivals.packets.len(),
-            arrivals.sent
+            result.packets.len(),
+            result.sent
         );
         Ok(())
     }
@@ -214,13 +214,13 @@ impl Field {
     ///
     /// # Errors
     /// When a packet is lost.
-    pub async fn prove_whole(&self, from: u16, to: u16) -> Result<()> {
-        let arrivals = self.probe(from, to).await?;
+    pub async fn verify_link_up(&self, from: u16, to: u16) -> Result<()> {
+        let result = self.probe(from, to).await?;
         ensure!(
-            arrivals.all(),
+            result.all_received(),
             "the link from host {from} to host {to} is not whole: {} of {} packets arrived",
-            arrivals.packets.len(),
-            arrivals.sent
+            result.packets.len(),
+            result.sent
         );
         Ok(())
     }
@@ -229,10 +229,10 @@ impl Field {
     ///
     /// # Errors
     /// When a packet is lost on any link.
-    pub async fn prove_all_whole(&self) -> Result<()> {
+    pub async fn verify_all_links_up(&self) -> Result<()> {
         for from in 0..=self.nodes() {
             for to in (0..=self.nodes()).filter(|to| *to != from) {
-                self.prove_whole(from, to).await?;
+                self.verify_link_up(from, to).await?;
             }
         }
         Ok(())
@@ -242,14 +242,14 @@ impl Field {
     ///
     /// # Errors
     /// When there is no such leader in time.
-    pub async fn wait_other_leader(&self, user: &str, than: &[u16]) -> Result<u16> {
+    pub async fn wait_other_leader(&self, user: &str, excluded: &[u16]) -> Result<u16> {
         let shard = self.cluster.shard_of(user);
-        let what = format!("a leader of shard {shard} outside nodes {than:?}");
-        until(EFFECT_LIMIT, &what, async || {
-            for k in self.others(than) {
+        let description = format!("a leader of shard {shard} outside nodes {excluded:?}");
+        poll_until(EFFECT_TIMEOUT, &description, async || {
+            for k in self.members_except(excluded) {
                 // A node that has just joined the majority may not answer yet.
                 if let Ok(Some(leader)) = self.cluster.leader_seen_by(k, shard).await
-                    && !than.contains(&leader)
+                    && !excluded.contains(&leader)
                 {
                     return Ok(Some(leader));
                 }
@@ -278,28 +278,28 @@ impl Field {
     ///
     /// # Errors
     /// When the cluster is not whole in time.
-    pub async fn wait_whole(&mut self) -> Result<()> {
-        let mut starts_left = STARTS_MAX;
+    pub async fn wait_healthy(&mut self) -> Result<()> {
+        let mut restarts_left = RESTARTS_MAX;
         loop {
             while let Err(error) = self.wait_ready().await {
-                let ended = self.ended();
-                if ended.is_empty() || starts_left == 0 {
+                let stopped = self.stopped_nodes();
+                if stopped.is_empty() || restarts_left == 0 {
                     return Err(error);
                 }
-                starts_left -= 1;
+                restarts_left -= 1;
                 self.cluster
-                    .fault(format!("nodes {ended:?} ended and are started again"));
-                self.start(&ended)?;
+                    .record_fault(format!("nodes {stopped:?} ended and are started again"));
+                self.start(&stopped)?;
             }
-            let what = "every shard has all its replicas, and no node keeps a damaged store";
-            let whole = until(WHOLE_LIMIT, what, async || {
+            let description = "every shard has all its replicas, and no node keeps a damaged store";
+            let healthy = poll_until(HEALTHY_TIMEOUT, description, async || {
                 // A node may find damage only now, and end.
-                if !self.ended().is_empty() {
+                if !self.stopped_nodes().is_empty() {
                     return Ok(Some(false));
                 }
-                Ok(self.is_whole().await?.then_some(true))
+                Ok(self.is_healthy().await?.then_some(true))
             });
-            if whole.await? {
+            if healthy.await? {
                 return Ok(());
             }
         }
@@ -313,15 +313,15 @@ impl Field {
     }
 
     /// Nodes of the cluster that do not run.
-    fn ended(&mut self) -> Vec<u16> {
-        let mut ended = self.members.clone();
-        ended.retain(|k| !self.cluster.local.node_mut(*k).is_running());
-        ended
+    fn stopped_nodes(&mut self) -> Vec<u16> {
+        let mut stopped = self.members.clone();
+        stopped.retain(|k| !self.cluster.local.node_mut(*k).is_running());
+        stopped
     }
 
-    async fn is_whole(&self) -> Result<bool> {
+    async fn is_healthy(&self) -> Result<bool> {
         let mut nodes = self.cluster.local.nodes().iter();
-        if nodes.any(|node| node.data_dir().join(SET_ASIDE).exists()) {
+        if nodes.any(|node| node.data_dir().join(QUARANTINE_DIR).exists()) {
             return Ok(false);
         }
         self.cluster.has_replicas(self.replicas).await

@@ -5,187 +5,193 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use rand::Rng as _;
 
-use super::{Fault, Field, Step};
+use super::{Fault, FaultContext, FaultFuture};
 use crate::hosts::{CLIENTS, Delay, PACKET_BYTES};
 
 /// Number of probe packets: enough to measure a loss of 1%.
 const LOSS_PACKETS: usize = 2_000;
-const LOSS_PATIENCE: Duration = Duration::from_millis(500);
+const LOSS_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Size of the probe packets that measure bandwidth.
-const LARGE_BYTES: usize = 1_000;
+const BANDWIDTH_PROBE_BYTES: usize = 1_000;
 /// Number of probe packets: enough for some to overtake others.
 const DELAY_PACKETS: usize = 100;
 /// Time-out of a delayed probe packet on a busy machine.
-const DELAY_PATIENCE: Duration = Duration::from_secs(2);
+const DELAY_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Random loss of packets to every node.
 #[derive(Clone, Copy, Debug)]
-pub struct Loss {
+pub struct PacketLoss {
     /// Packets lost, in percent.
     pub percent: u8,
 }
 
-impl Fault for Loss {
-    fn name(&self) -> String {
+impl Fault for PacketLoss {
+    fn description(&self) -> String {
         format!("{}% of all packets to nodes lost", self.percent)
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault(self.name());
-            for k in 1..=field.nodes() {
-                field.hosts.lose(k, self.percent).await?;
+            ctx.cluster.record_fault(self.description());
+            for k in 1..=ctx.nodes() {
+                ctx.hosts.set_packet_loss(k, self.percent).await?;
             }
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let stated = f64::from(self.percent);
-            let mut seen = Vec::new();
-            for to in 1..=field.nodes() {
+            let expected = f64::from(self.percent);
+            let mut evidence = Vec::new();
+            for to in 1..=ctx.nodes() {
                 let from = if to == 1 { 2 } else { 1 };
-                let arrivals = field
+                let result = ctx
                     .hosts
-                    .probe(from, to, LOSS_PACKETS, PACKET_BYTES, LOSS_PATIENCE)
+                    .probe(from, to, LOSS_PACKETS, PACKET_BYTES, LOSS_PROBE_TIMEOUT)
                     .await?;
-                let lost = arrivals.lost_percent();
+                let lost = result.lost_percent();
                 ensure!(
-                    lost > stated / 3.0 && lost < stated * 2.0 + 2.0,
-                    "host {to} loses {lost:.1}%, not {stated}%"
+                    lost > expected / 3.0 && lost < expected * 2.0 + 2.0,
+                    "host {to} loses {lost:.1}%, not {expected}%"
                 );
-                seen.push(format!("{lost:.1}%"));
+                evidence.push(format!("{lost:.1}%"));
             }
-            Ok(format!("probe packets lost: {}", seen.join(", ")))
+            Ok(format!("probe packets lost: {}", evidence.join(", ")))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
-        Box::pin(async move { heal_links(field).await })
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move { heal_links(ctx).await })
     }
 }
 
 /// Delayed packets to every node. They also overtake each other.
 #[derive(Clone, Copy, Debug)]
-pub struct Late {
+pub struct PacketDelay {
     /// The range of the delay.
     pub delay: Delay,
 }
 
-impl Fault for Late {
-    fn name(&self) -> String {
-        let Delay { least, most } = self.delay;
-        format!("all packets to nodes delayed by {least:?} to {most:?}")
+impl Fault for PacketDelay {
+    fn description(&self) -> String {
+        let Delay { min, max } = self.delay;
+        format!("all packets to nodes delayed by {min:?} to {max:?}")
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault(self.name());
-            for k in 1..=field.nodes() {
-                let seed = field.chance.random();
-                field.hosts.delay(k, self.delay, seed).await?;
+            ctx.cluster.record_fault(self.description());
+            for k in 1..=ctx.nodes() {
+                let seed = ctx.rng.random();
+                ctx.hosts.delay(k, self.delay, seed).await?;
             }
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let mut seen = Vec::new();
-            for to in 1..=field.nodes() {
+            let mut evidence = Vec::new();
+            for to in 1..=ctx.nodes() {
                 let from = if to == 1 { 2 } else { 1 };
-                let arrivals = field
+                let result = ctx
                     .hosts
-                    .probe(from, to, DELAY_PACKETS, PACKET_BYTES, DELAY_PATIENCE)
+                    .probe(from, to, DELAY_PACKETS, PACKET_BYTES, DELAY_PROBE_TIMEOUT)
                     .await?;
-                let (Some(fastest), Some(slowest)) = (arrivals.fastest(), arrivals.slowest())
+                let (Some(fastest), Some(slowest)) = (result.min_latency(), result.max_latency())
                 else {
                     anyhow::bail!("no probe packet arrived at host {to}");
                 };
                 ensure!(
-                    fastest >= self.delay.least,
+                    fastest >= self.delay.min,
                     "a packet arrived at host {to} after only {fastest:?}"
                 );
-                let spread = self.delay.most - self.delay.least;
+                let spread = self.delay.max - self.delay.min;
                 ensure!(
-                    slowest >= self.delay.least + spread / 2,
+                    slowest >= self.delay.min + spread / 2,
                     "no packet to host {to} took longer than {slowest:?}"
                 );
                 ensure!(
-                    spread.is_zero() || arrivals.overtaken() > 0,
+                    spread.is_zero() || result.reordered_count() > 0,
                     "no packet to host {to} overtook another"
                 );
-                seen.push(format!(
+                evidence.push(format!(
                     "{fastest:?} to {slowest:?}, {} of {} overtaken",
-                    arrivals.overtaken(),
-                    arrivals.sent
+                    result.reordered_count(),
+                    result.sent
                 ));
             }
-            Ok(format!("probe packets took {}", seen.join("; ")))
+            Ok(format!("probe packets took {}", evidence.join("; ")))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
-        Box::pin(async move { heal_links(field).await })
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move { heal_links(ctx).await })
     }
 }
 
 /// Limited bandwidth to every node.
 #[derive(Clone, Copy, Debug)]
-pub struct Squeeze {
+pub struct BandwidthLimit {
     /// Bandwidth to each node, in bits per second.
     pub bits_per_second: u64,
 }
 
-impl Fault for Squeeze {
-    fn name(&self) -> String {
+impl Fault for BandwidthLimit {
+    fn description(&self) -> String {
         format!(
             "bandwidth of {} kbit/s to each node",
             self.bits_per_second / 1000
         )
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault(self.name());
-            for k in 1..=field.nodes() {
-                field.hosts.squeeze(k, self.bits_per_second).await?;
+            ctx.cluster.record_fault(self.description());
+            for k in 1..=ctx.nodes() {
+                ctx.hosts.limit_bandwidth(k, self.bits_per_second).await?;
             }
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let mut seen = Vec::new();
-            for to in 1..=field.nodes() {
+            let mut evidence = Vec::new();
+            for to in 1..=ctx.nodes() {
                 // A burst that is far larger than the bandwidth: some packets must be dropped.
-                let arrivals = field
+                let result = ctx
                     .hosts
-                    .probe(CLIENTS, to, LOSS_PACKETS, LARGE_BYTES, LOSS_PATIENCE)
+                    .probe(
+                        CLIENTS,
+                        to,
+                        LOSS_PACKETS,
+                        BANDWIDTH_PROBE_BYTES,
+                        LOSS_PROBE_TIMEOUT,
+                    )
                     .await?;
                 ensure!(
-                    !arrivals.all(),
+                    !result.all_received(),
                     "the link to host {to} dropped none of {} probe packets",
-                    arrivals.sent
+                    result.sent
                 );
-                seen.push(format!("{:.0}%", arrivals.lost_percent()));
+                evidence.push(format!("{:.0}%", result.lost_percent()));
             }
             Ok(format!(
                 "dropped from a burst of probe packets: {}",
-                seen.join(", ")
+                evidence.join(", ")
             ))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
-        Box::pin(async move { heal_links(field).await })
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move { heal_links(ctx).await })
     }
 }
 
-async fn heal_links(field: &mut Field) -> Result<()> {
-    field.cluster.fault("all links whole");
-    field.hosts.heal().await?;
-    field.prove_all_whole().await
+async fn heal_links(ctx: &mut FaultContext) -> Result<()> {
+    ctx.cluster.record_fault("all links whole");
+    ctx.hosts.heal().await?;
+    ctx.verify_all_links_up().await
 }

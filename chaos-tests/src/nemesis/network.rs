@@ -4,13 +4,13 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Fault, Field, Step};
+use super::{Fault, FaultContext, FaultFuture};
 
 /// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shape {
+pub enum PartitionKind {
     /// A majority and a minority cannot reach each other.
-    Halves,
+    MajorityMinority,
     /// A leader cannot reach any other node, nor be reached.
     IsolateLeader,
     /// Packets from a leader to other nodes are dropped. Packets to the leader arrive.
@@ -24,132 +24,136 @@ pub enum Shape {
 /// A partition that stays until it is healed.
 #[derive(Debug)]
 pub struct Partition {
-    shape: Shape,
+    kind: PartitionKind,
     /// Every cut link: from, to.
-    cuts: Vec<(u16, u16)>,
+    blocked_links: Vec<(u16, u16)>,
     /// The leader that was cut off, and a user whose shard it led.
-    cut_off: Option<(u16, String)>,
+    isolated_leader: Option<(u16, String)>,
 }
 
 impl Partition {
     /// A partition of this shape.
     #[must_use]
-    pub fn new(shape: Shape) -> Self {
+    pub fn new(kind: PartitionKind) -> Self {
         Self {
-            shape,
-            cuts: Vec::new(),
-            cut_off: None,
+            kind,
+            blocked_links: Vec::new(),
+            isolated_leader: None,
         }
     }
 
-    async fn plan(&mut self, field: &mut Field) -> Result<()> {
-        self.cuts.clear();
-        match self.shape {
-            Shape::Halves => {
+    async fn plan(&mut self, ctx: &mut FaultContext) -> Result<()> {
+        self.blocked_links.clear();
+        match self.kind {
+            PartitionKind::MajorityMinority => {
                 // Nodes that another fault has struck belong to the minority.
-                let mut few = field.struck.clone();
-                few.extend(field.any_nodes(field.minority()));
-                few.truncate(field.minority().into());
-                let many = field.others(&few);
-                self.cut_both(&few, &many);
+                let mut minority = ctx.faulted.clone();
+                minority.extend(ctx.random_nodes(ctx.minority()));
+                minority.truncate(ctx.minority().into());
+                let majority = ctx.members_except(&minority);
+                self.block_between(&minority, &majority);
             }
-            Shape::Bridge => {
-                let bridge = field.any_node();
-                let mut others = field.others(&[bridge]);
+            PartitionKind::Bridge => {
+                let bridge = ctx.random_node();
+                let mut others = ctx.members_except(&[bridge]);
                 let half = others.split_off(others.len() / 2);
-                self.cut_both(&others, &half);
+                self.block_between(&others, &half);
             }
-            Shape::IsolateLeader | Shape::OneWayIn | Shape::OneWayOut => {
-                let (leader, user) = field.any_leader().await?;
-                for other in field.others(&[leader]) {
-                    if self.shape != Shape::OneWayOut {
-                        self.cuts.push((other, leader));
+            PartitionKind::IsolateLeader | PartitionKind::OneWayIn | PartitionKind::OneWayOut => {
+                let (leader, user) = ctx.random_leader().await?;
+                for other in ctx.members_except(&[leader]) {
+                    if self.kind != PartitionKind::OneWayOut {
+                        self.blocked_links.push((other, leader));
                     }
-                    if self.shape != Shape::OneWayIn {
-                        self.cuts.push((leader, other));
+                    if self.kind != PartitionKind::OneWayIn {
+                        self.blocked_links.push((leader, other));
                     }
                 }
-                self.cut_off = Some((leader, user));
+                self.isolated_leader = Some((leader, user));
             }
         }
         Ok(())
     }
 
-    fn cut_both(&mut self, one: &[u16], other: &[u16]) {
+    fn block_between(&mut self, one: &[u16], other: &[u16]) {
         for &a in one {
             for &b in other {
-                self.cuts.extend([(a, b), (b, a)]);
+                self.blocked_links.extend([(a, b), (b, a)]);
             }
         }
     }
 
-    async fn apply(&self, field: &mut Field) -> Result<()> {
-        field.cluster.fault(format!("cut {:?}", self.cuts));
-        for (from, to) in &self.cuts {
-            field.hosts.cut(*from, *to).await?;
+    async fn apply(&self, ctx: &mut FaultContext) -> Result<()> {
+        ctx.cluster
+            .record_fault(format!("cut {:?}", self.blocked_links));
+        for (from, to) in &self.blocked_links {
+            ctx.hosts.block(*from, *to).await?;
         }
         Ok(())
     }
 
     /// Checks that every cut link is dead and every other link is whole.
-    async fn prove_links(&self, field: &Field) -> Result<String> {
-        for from in 0..=field.nodes() {
-            for to in (0..=field.nodes()).filter(|to| *to != from) {
-                if self.cuts.contains(&(from, to)) {
-                    field.prove_cut(from, to).await?;
+    async fn verify_links(&self, ctx: &FaultContext) -> Result<String> {
+        for from in 0..=ctx.nodes() {
+            for to in (0..=ctx.nodes()).filter(|to| *to != from) {
+                if self.blocked_links.contains(&(from, to)) {
+                    ctx.verify_link_down(from, to).await?;
                 } else {
-                    field.prove_whole(from, to).await?;
+                    ctx.verify_link_up(from, to).await?;
                 }
             }
         }
         Ok(format!(
             "no probe packet passed on {} cut one-way links; all passed on the other links",
-            self.cuts.len()
+            self.blocked_links.len()
         ))
     }
 }
 
 impl Fault for Partition {
-    fn name(&self) -> String {
-        match self.shape {
-            Shape::Halves => "partition into a majority and a minority",
-            Shape::IsolateLeader => "a leader isolated from all other nodes",
-            Shape::OneWayOut => "one-way cut: packets from a leader are dropped",
-            Shape::OneWayIn => "one-way cut: packets to a leader are dropped",
-            Shape::Bridge => "bridge: only one node reaches both sides",
+    fn description(&self) -> String {
+        match self.kind {
+            PartitionKind::MajorityMinority => "partition into a majority and a minority",
+            PartitionKind::IsolateLeader => "a leader isolated from all other nodes",
+            PartitionKind::OneWayOut => "one-way cut: packets from a leader are dropped",
+            PartitionKind::OneWayIn => "one-way cut: packets to a leader are dropped",
+            PartitionKind::Bridge => "bridge: only one node reaches both sides",
         }
         .to_owned()
     }
 
-    fn victims(&self) -> Vec<u16> {
-        self.cut_off.iter().map(|(leader, _)| *leader).collect()
+    fn targets(&self) -> Vec<u16> {
+        self.isolated_leader
+            .iter()
+            .map(|(leader, _)| *leader)
+            .collect()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.plan(field).await?;
-            self.apply(field).await
+            self.plan(ctx).await?;
+            self.apply(ctx).await
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let links = self.prove_links(field).await?;
-            let Some((leader, user)) = &self.cut_off else {
+            let links = self.verify_links(ctx).await?;
+            let Some((leader, user)) = &self.isolated_leader else {
                 return Ok(links);
             };
-            let new = field.wait_other_leader(user, &[*leader]).await?;
+            let new_leader = ctx.wait_other_leader(user, &[*leader]).await?;
             Ok(format!(
-                "{links}; node {new} leads a shard that node {leader} led"
+                "{links}; node {new_leader} leads a shard that node {leader} led"
             ))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault("all links whole");
-            field.hosts.heal().await?;
-            field.prove_all_whole().await
+            ctx.cluster.record_fault("all links whole");
+            ctx.hosts.heal().await?;
+            ctx.verify_all_links_up().await
         })
     }
 }
@@ -158,127 +162,130 @@ impl Fault for Partition {
 #[derive(Debug)]
 pub struct Flapping {
     partition: Partition,
-    is_cut: bool,
-    turns: usize,
+    is_partitioned: bool,
+    toggles: usize,
 }
 
 impl Default for Flapping {
     fn default() -> Self {
         Self {
-            partition: Partition::new(Shape::IsolateLeader),
-            is_cut: false,
-            turns: 0,
+            partition: Partition::new(PartitionKind::IsolateLeader),
+            is_partitioned: false,
+            toggles: 0,
         }
     }
 }
 
 impl Flapping {
     /// Cuts whole links or restores cut ones, and checks the result.
-    async fn turn(&mut self, field: &mut Field) -> Result<()> {
-        if self.is_cut {
-            field.cluster.fault("all links whole");
-            field.hosts.heal().await?;
+    async fn toggle(&mut self, ctx: &mut FaultContext) -> Result<()> {
+        if self.is_partitioned {
+            ctx.cluster.record_fault("all links whole");
+            ctx.hosts.heal().await?;
         } else {
-            self.partition.apply(field).await?;
+            self.partition.apply(ctx).await?;
         }
-        self.is_cut = !self.is_cut;
-        self.turns += 1;
-        let (from, to) = *self.partition.cuts.first().context("no link is chosen")?;
-        if self.is_cut {
-            field.prove_cut(from, to).await
+        self.is_partitioned = !self.is_partitioned;
+        self.toggles += 1;
+        let (from, to) = *self
+            .partition
+            .blocked_links
+            .first()
+            .context("no link is chosen")?;
+        if self.is_partitioned {
+            ctx.verify_link_down(from, to).await
         } else {
-            field.prove_whole(from, to).await
+            ctx.verify_link_up(from, to).await
         }
     }
 }
 
 impl Fault for Flapping {
-    fn name(&self) -> String {
+    fn description(&self) -> String {
         "flapping links of a leader".to_owned()
     }
 
-    fn victims(&self) -> Vec<u16> {
-        self.partition.victims()
+    fn targets(&self) -> Vec<u16> {
+        self.partition.targets()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.partition.plan(field).await?;
-            self.turn(field).await
+            self.partition.plan(ctx).await?;
+            self.toggle(ctx).await
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            self.turn(field).await?;
-            self.turn(field).await?;
+            self.toggle(ctx).await?;
+            self.toggle(ctx).await?;
             Ok(format!(
                 "links cut or restored {} times, each checked by probe packets",
-                self.turns
+                self.toggles
             ))
         })
     }
 
-    fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
+    fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            self.turn(field).await?;
+            self.toggle(ctx).await?;
             Ok(true)
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault("all links whole");
-            field.hosts.heal().await?;
-            field.prove_all_whole().await
+            ctx.cluster.record_fault("all links whole");
+            ctx.hosts.heal().await?;
+            ctx.verify_all_links_up().await
         })
     }
 }
 
 /// Resets every connection of a random node, to nodes and clients, repeatedly.
 #[derive(Debug, Default)]
-pub struct Resets {
+pub struct ConnectionResets {
     rounds: usize,
     connections: usize,
 }
 
-impl Resets {
-    async fn round(&mut self, field: &mut Field) -> Result<()> {
-        let node = field.any_node();
-        let ended = field.hosts.reset(node).await?;
-        field
-            .cluster
-            .fault(format!("{ended} connections of node {node} reset"));
+impl ConnectionResets {
+    async fn reset_random_node(&mut self, ctx: &mut FaultContext) -> Result<()> {
+        let node = ctx.random_node();
+        let count = ctx.hosts.reset_connections(node).await?;
+        ctx.cluster
+            .record_fault(format!("{count} connections of node {node} reset"));
         self.rounds += 1;
-        self.connections += ended;
+        self.connections += count;
         Ok(())
     }
 }
 
-impl Fault for Resets {
-    fn name(&self) -> String {
+impl Fault for ConnectionResets {
+    fn description(&self) -> String {
         "connection resets".to_owned()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
-        Box::pin(async move { self.round(field).await })
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move { self.reset_random_node(ctx).await })
     }
 
-    fn prove<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             ensure!(self.connections > 0, "there was no connection to reset");
             Ok(format!("{} connections reset", self.connections))
         })
     }
 
-    fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
+    fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            self.round(field).await?;
+            self.reset_random_node(ctx).await?;
             Ok(true)
         })
     }
 
-    fn heal<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ensure!(self.connections > 0, "no connection was reset");
             Ok(())

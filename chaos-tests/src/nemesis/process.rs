@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::{Fault, Field, Step};
+use super::{Fault, FaultContext, FaultFuture};
 use crate::history::Event;
-use crate::nemesis::EFFECT_LIMIT;
-use crate::test_cluster::until;
+use crate::nemesis::EFFECT_TIMEOUT;
+use crate::test_cluster::poll_until;
 
 /// How many leaders are tried until one still leads its shards after they have been looked up.
-const ASKED_MAX: usize = 20;
+const LEADER_ATTEMPTS_MAX: usize = 20;
 /// Limit for a node to drain and stop after SIGTERM.
-const DRAIN_LIMIT: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Which nodes a kill strikes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Victims {
+pub enum KillTarget {
     /// Any node.
     One,
     /// A node that leads a shard.
@@ -31,93 +31,92 @@ pub enum Victims {
 /// Kills nodes with SIGKILL. The heal starts them again.
 #[derive(Debug)]
 pub struct Kill {
-    victims: Victims,
-    dead: Vec<u16>,
-    processes: Vec<u32>,
+    target: KillTarget,
+    killed: Vec<u16>,
+    pids: Vec<u32>,
 }
 
 impl Kill {
     /// A kill of these nodes.
     #[must_use]
-    pub fn of(victims: Victims) -> Self {
+    pub fn new(target: KillTarget) -> Self {
         Self {
-            victims,
-            dead: Vec::new(),
-            processes: Vec::new(),
+            target,
+            killed: Vec::new(),
+            pids: Vec::new(),
         }
     }
 }
 
 impl Fault for Kill {
-    fn name(&self) -> String {
-        match self.victims {
-            Victims::One => "kill -9 of a node",
-            Victims::Leader => "kill -9 of a leader",
-            Victims::Minority => "kill -9 of a minority",
-            Victims::All => "kill -9 of all nodes",
+    fn description(&self) -> String {
+        match self.target {
+            KillTarget::One => "kill -9 of a node",
+            KillTarget::Leader => "kill -9 of a leader",
+            KillTarget::Minority => "kill -9 of a minority",
+            KillTarget::All => "kill -9 of all nodes",
         }
         .to_owned()
     }
 
     fn keeps_majority(&self) -> bool {
-        self.victims != Victims::All
+        self.target != KillTarget::All
     }
 
-    fn victims(&self) -> Vec<u16> {
-        self.dead.clone()
+    fn targets(&self) -> Vec<u16> {
+        self.killed.clone()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.dead = match self.victims {
-                Victims::One => field.any_nodes(1),
-                Victims::Leader => {
-                    let (leader, shards) = leader_of_some(field).await?;
-                    field.cluster.history.record(Event::LeaderDies { shards });
+            self.killed = match self.target {
+                KillTarget::One => ctx.random_nodes(1),
+                KillTarget::Leader => {
+                    let (leader, shards) = find_leader_with_shards(ctx).await?;
+                    ctx.cluster.history.record(Event::LeaderDies { shards });
                     vec![leader]
                 }
-                Victims::Minority => field.any_nodes(field.minority()),
-                Victims::All => field.any_nodes(field.nodes()),
+                KillTarget::Minority => ctx.random_nodes(ctx.minority()),
+                KillTarget::All => ctx.random_nodes(ctx.nodes()),
             };
-            self.processes = self
-                .dead
+            self.pids = self
+                .killed
                 .iter()
-                .filter_map(|k| field.cluster.local.node(*k).pid())
+                .filter_map(|k| ctx.cluster.local.node(*k).pid())
                 .collect();
-            field
-                .cluster
-                .fault(format!("kill -9 of nodes {:?}", self.dead));
-            if self.victims == Victims::All {
-                field.cluster.local.kill_all().await?;
+            ctx.cluster
+                .record_fault(format!("kill -9 of nodes {:?}", self.killed));
+            if self.target == KillTarget::All {
+                ctx.cluster.local.kill_all().await?;
             } else {
-                for k in &self.dead {
-                    field.cluster.local.node_mut(*k).kill().await?;
+                for k in &self.killed {
+                    ctx.cluster.local.node_mut(*k).kill().await?;
                 }
             }
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             ensure!(
-                self.processes.len() == self.dead.len(),
+                self.pids.len() == self.killed.len(),
                 "not every killed node had a process"
             );
-            for (k, process) in self.dead.iter().zip(&self.processes) {
+            for (k, pid) in self.killed.iter().zip(&self.pids) {
                 ensure!(
-                    state(*process)?.is_none(),
-                    "process {process} of node {k} still exists"
+                    process_state(*pid)?.is_none(),
+                    "process {pid} of node {k} still exists"
                 );
-                let response = field.cluster.local.node(*k).get("/healthz").await;
+                let response = ctx.cluster.local.node(*k).get("/healthz").await;
                 ensure!(response.is_err(), "node {k} still answers");
             }
-            Ok(format!("processes {:?} are gone", self.processes))
+            Ok(format!("processes {:?} are gone", self.pids))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
-        Box::pin(async move { field.start(&self.dead) })
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
+        Box::pin(async move { ctx.start(&self.killed) })
     }
 }
 
@@ -129,60 +128,61 @@ pub struct PauseLeader {
 }
 
 impl Fault for PauseLeader {
-    fn name(&self) -> String {
+    fn description(&self) -> String {
         "pause of a leader for longer than the election time-out".to_owned()
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         self.node.into_iter().collect()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            let (leader, _) = field.any_leader().await?;
-            field.cluster.fault(format!("SIGSTOP to node {leader}"));
-            field.cluster.local.node(leader).pause()?;
+            let (leader, _) = ctx.random_leader().await?;
+            ctx.cluster
+                .record_fault(format!("SIGSTOP to node {leader}"));
+            ctx.cluster.local.node(leader).pause()?;
             self.node = Some(leader);
             Ok(())
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             let k = self.node.context("no node is paused")?;
-            let process = field.cluster.local.node(k).pid().context("no process")?;
-            let stopped = until(EFFECT_LIMIT, "the process is stopped", async || {
-                Ok((state(process)? == Some('T')).then_some(()))
+            let pid = ctx.cluster.local.node(k).pid().context("no process")?;
+            let stopped = poll_until(EFFECT_TIMEOUT, "the process is stopped", async || {
+                Ok((process_state(pid)? == Some('T')).then_some(()))
             });
             stopped.await?;
-            let mut seen = Vec::new();
-            for user in distinct_shards(field) {
-                seen.push(field.wait_other_leader(&user, &[k]).await?);
+            let mut leaders = Vec::new();
+            for user in one_user_per_shard(ctx) {
+                leaders.push(ctx.wait_other_leader(&user, &[k]).await?);
             }
             Ok(format!(
-                "the process of node {k} is stopped (state T); nodes {seen:?} lead the shards"
+                "the process of node {k} is stopped (state T); nodes {leaders:?} lead the shards"
             ))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             let k = self.node.take().context("no node is paused")?;
-            field.cluster.fault(format!("SIGCONT to node {k}"));
-            field.cluster.local.node(k).resume()?;
+            ctx.cluster.record_fault(format!("SIGCONT to node {k}"));
+            ctx.cluster.local.node(k).resume()?;
             Ok(())
         })
     }
 }
 
 /// A node that leads shards with users, and those shards. Leaderships may move during the look-up.
-async fn leader_of_some(field: &mut Field) -> Result<(u16, Vec<u32>)> {
-    for _ in 0..ASKED_MAX {
-        let (leader, _) = field.any_leader().await?;
+async fn find_leader_with_shards(ctx: &mut FaultContext) -> Result<(u16, Vec<u32>)> {
+    for _ in 0..LEADER_ATTEMPTS_MAX {
+        let (leader, _) = ctx.random_leader().await?;
         let mut led = Vec::new();
-        for user in distinct_shards(field) {
-            if field.cluster.leader_of(&user).await? == leader {
-                led.push(field.cluster.shard_of(&user));
+        for user in one_user_per_shard(ctx) {
+            if ctx.cluster.leader_of(&user).await? == leader {
+                led.push(ctx.cluster.shard_of(&user));
             }
         }
         if !led.is_empty() {
@@ -193,10 +193,10 @@ async fn leader_of_some(field: &mut Field) -> Result<(u16, Vec<u32>)> {
 }
 
 /// One user of each shard that has users.
-pub(super) fn distinct_shards(field: &Field) -> Vec<String> {
+pub(super) fn one_user_per_shard(ctx: &FaultContext) -> Vec<String> {
     let mut shards = std::collections::BTreeMap::new();
-    for user in &field.users {
-        shards.insert(field.cluster.shard_of(user), user.clone());
+    for user in &ctx.users {
+        shards.insert(ctx.cluster.shard_of(user), user.clone());
     }
     shards.into_values().collect()
 }
@@ -204,24 +204,24 @@ pub(super) fn distinct_shards(field: &Field) -> Vec<String> {
 /// Stops every node in turn with SIGTERM and starts it again, as an upgrade does.
 #[derive(Debug, Default)]
 pub struct RollingRestart {
-    left: Vec<u16>,
+    remaining: Vec<u16>,
     restarted: Vec<String>,
 }
 
 impl RollingRestart {
-    async fn next(&mut self, field: &mut Field) -> Result<()> {
-        let Some(k) = self.left.pop() else {
+    async fn restart_next(&mut self, ctx: &mut FaultContext) -> Result<()> {
+        let Some(k) = self.remaining.pop() else {
             return Ok(());
         };
-        field.cluster.fault(format!("SIGTERM to node {k}"));
-        let node = field.cluster.local.node_mut(k);
+        ctx.cluster.record_fault(format!("SIGTERM to node {k}"));
+        let node = ctx.cluster.local.node_mut(k);
         let before = node.pid();
-        let status = node.terminate(DRAIN_LIMIT).await?;
+        let status = node.terminate(DRAIN_TIMEOUT).await?;
         if !status.success() {
             bail!("node {k} ended with an error after SIGTERM: {status}");
         }
-        field.cluster.restart(k).await?;
-        let after = field.cluster.local.node(k).pid();
+        ctx.cluster.restart(k).await?;
+        let after = ctx.cluster.local.node(k).pid();
         ensure!(before != after, "node {k} was not restarted");
         self.restarted
             .push(format!("node {k} {before:?} -> {after:?}"));
@@ -230,18 +230,18 @@ impl RollingRestart {
 }
 
 impl Fault for RollingRestart {
-    fn name(&self) -> String {
+    fn description(&self) -> String {
         "rolling restart of all nodes".to_owned()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.left = field.any_nodes(field.nodes());
-            self.next(field).await
+            self.remaining = ctx.random_nodes(ctx.nodes());
+            self.restart_next(ctx).await
         })
     }
 
-    fn prove<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
             ensure!(!self.restarted.is_empty(), "no node was restarted");
             Ok(format!(
@@ -251,19 +251,19 @@ impl Fault for RollingRestart {
         })
     }
 
-    fn go_on<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, bool> {
+    fn advance<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, bool> {
         Box::pin(async move {
-            self.next(field).await?;
-            Ok(self.left.is_empty())
+            self.restart_next(ctx).await?;
+            Ok(self.remaining.is_empty())
         })
     }
 
-    fn heal<'a>(&'a mut self, _field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, _ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             ensure!(
-                self.left.is_empty(),
+                self.remaining.is_empty(),
                 "nodes {:?} were not restarted",
-                self.left
+                self.remaining
             );
             Ok(())
         })
@@ -271,8 +271,8 @@ impl Fault for RollingRestart {
 }
 
 /// The process state in `/proc`, one letter; `None` when the process is gone.
-fn state(process: u32) -> Result<Option<char>> {
-    match fs::read_to_string(format!("/proc/{process}/stat")) {
+fn process_state(pid: u32) -> Result<Option<char>> {
+    match fs::read_to_string(format!("/proc/{pid}/stat")) {
         Ok(stat) => {
             let state = stat
                 .rsplit_once(") ")

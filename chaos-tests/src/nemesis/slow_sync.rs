@@ -8,23 +8,23 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
-use super::process::{Kill, Victims};
-use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::{TestCluster, until};
+use super::process::{Kill, KillTarget};
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use crate::test_cluster::{TestCluster, poll_until};
 
 /// Delay of each sync: longer than openraft waits for a vote.
 const DELAY_MS: u64 = 250;
 /// Metrics of the node: total duration of its syncs, and their number.
-const SECONDS: &str = "roost_storage_sync_latency_seconds_sum";
-const SYNCS: &str = "roost_storage_sync_latency_seconds_count";
+const SYNC_SECONDS_METRIC: &str = "roost_storage_sync_latency_seconds_sum";
+const SYNC_COUNT_METRIC: &str = "roost_storage_sync_latency_seconds_count";
 
 /// Lets all nodes read the delay of their syncs from a file, before they start. The delay begins at 0.
 ///
 /// # Errors
 /// When the file cannot be written.
 pub fn prepare(cluster: &mut TestCluster) -> Result<()> {
-    tell(cluster, 0)?;
-    let file = file(cluster);
+    set_delay(cluster, 0)?;
+    let file = delay_file(cluster);
     for k in 1..=cluster.local.nodes().len() as u16 {
         let env = &mut cluster.local.node_mut(k).overrides_mut().env;
         env.insert("ROOST_FAILPOINT_SYNCS".into(), file.clone().into());
@@ -32,62 +32,61 @@ pub fn prepare(cluster: &mut TestCluster) -> Result<()> {
     Ok(())
 }
 
-fn tell(cluster: &TestCluster, delay_ms: u64) -> Result<()> {
+fn set_delay(cluster: &TestCluster, delay_ms: u64) -> Result<()> {
     // Replace the file atomically, because a node may be reading it.
-    let draft = file(cluster).with_extension("draft");
-    fs::write(&draft, delay_ms.to_string())?;
-    Ok(fs::rename(draft, file(cluster))?)
+    let temp_file = delay_file(cluster).with_extension("draft");
+    fs::write(&temp_file, delay_ms.to_string())?;
+    Ok(fs::rename(temp_file, delay_file(cluster))?)
 }
 
-fn file(cluster: &TestCluster) -> PathBuf {
+fn delay_file(cluster: &TestCluster) -> PathBuf {
     cluster.directory().join("sync-delay")
 }
 
 /// See the module.
 #[derive(Debug)]
-pub struct SlowDisks {
+pub struct SlowSyncs {
     kill: Kill,
 }
 
-impl Default for SlowDisks {
+impl Default for SlowSyncs {
     fn default() -> Self {
         Self {
-            kill: Kill::of(Victims::Leader),
+            kill: Kill::new(KillTarget::Leader),
         }
     }
 }
 
-impl Fault for SlowDisks {
-    fn name(&self) -> String {
+impl Fault for SlowSyncs {
+    fn description(&self) -> String {
         format!(
             "each sync takes {DELAY_MS} ms longer on all nodes, and {}",
-            self.kill.name()
+            self.kill.description()
         )
     }
 
-    fn victims(&self) -> Vec<u16> {
-        self.kill.victims()
+    fn targets(&self) -> Vec<u16> {
+        self.kill.targets()
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field
-                .cluster
-                .fault(format!("each sync takes {DELAY_MS} ms longer"));
-            tell(&field.cluster, DELAY_MS)?;
-            for k in 1..=field.nodes() {
-                wait_slow(field, k).await?;
+            ctx.cluster
+                .record_fault(format!("each sync takes {DELAY_MS} ms longer"));
+            set_delay(&ctx.cluster, DELAY_MS)?;
+            for k in 1..=ctx.nodes() {
+                wait_for_slow_syncs(ctx, k).await?;
             }
-            self.kill.inject(field).await
+            self.kill.inject(ctx).await
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let killed = self.kill.prove(field).await?;
-            let dead = self.kill.victims();
-            for user in &field.users {
-                field.wait_other_leader(user, &dead).await?;
+            let killed = self.kill.verify(ctx).await?;
+            let dead = self.kill.targets();
+            for user in &ctx.users {
+                ctx.wait_other_leader(user, &dead).await?;
             }
             Ok(format!(
                 "all nodes measure syncs of over {DELAY_MS} ms; {killed}; other nodes lead"
@@ -95,25 +94,33 @@ impl Fault for SlowDisks {
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault("syncs are no longer delayed");
-            tell(&field.cluster, 0)?;
-            self.kill.heal(field).await
+            ctx.cluster.record_fault("syncs are no longer delayed");
+            set_delay(&ctx.cluster, 0)?;
+            self.kill.heal(ctx).await
         })
     }
 }
 
 /// Waits until the node's own metrics show slow syncs.
-async fn wait_slow(field: &Field, k: u16) -> Result<()> {
+async fn wait_for_slow_syncs(ctx: &FaultContext, k: u16) -> Result<()> {
     let read = async || -> Result<(f64, f64)> {
-        let seconds = field.cluster.metric(k, SECONDS).await?.unwrap_or_default();
-        let syncs = field.cluster.metric(k, SYNCS).await?.unwrap_or_default();
+        let seconds = ctx
+            .cluster
+            .metric(k, SYNC_SECONDS_METRIC)
+            .await?
+            .unwrap_or_default();
+        let syncs = ctx
+            .cluster
+            .metric(k, SYNC_COUNT_METRIC)
+            .await?
+            .unwrap_or_default();
         Ok((seconds, syncs))
     };
     let (seconds, syncs) = read().await?;
-    let what = format!("node {k} measures slow syncs");
-    until(EFFECT_LIMIT, &what, async || {
+    let description = format!("node {k} measures slow syncs");
+    poll_until(EFFECT_TIMEOUT, &description, async || {
         let (seconds_now, syncs_now) = read().await?;
         let count = syncs_now - syncs;
         let is_slow = count >= 2.0 && (seconds_now - seconds) * 1_000.0 >= count * DELAY_MS as f64;

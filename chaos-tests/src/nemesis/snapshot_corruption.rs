@@ -7,87 +7,92 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use tokio::time::{Instant, sleep};
 
-use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::hosts::{Harm, Harms};
-use crate::test_cluster::until;
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use crate::hosts::{CorruptionKind, Corruptor};
+use crate::test_cluster::poll_until;
 
 /// How many snapshots are damaged.
-const TIMES: usize = 3;
+const CORRUPTIONS: usize = 3;
 /// How long the node is down at first: longer than the others keep log entries for it. Each further attempt takes longer, until
 /// the node needs a snapshot.
-const AWAY: Duration = Duration::from_secs(24);
-const TRIES_MAX: u32 = 4;
+const DOWNTIME: Duration = Duration::from_secs(24);
+const ATTEMPTS_MAX: u32 = 4;
 /// Limit for a snapshot to begin after the node is ready. A ready node is hardly behind.
-const SENT_WITHIN: Duration = Duration::from_secs(3);
-const REJECTED: &str = "roost_raft_rejected_snapshots_total";
-const INSTALLED: &str = "roost_raft_installed_snapshots_total";
+const SNAPSHOT_START_TIMEOUT: Duration = Duration::from_secs(3);
+const REJECTED_METRIC: &str = "roost_raft_rejected_snapshots_total";
+const INSTALLED_METRIC: &str = "roost_raft_installed_snapshots_total";
 
 /// A node that was down until the others had purged the log entries it lacks. It gets damaged snapshots when it comes back.
 #[derive(Debug)]
-pub struct Snapshots {
-    harm: Harm,
+pub struct SnapshotCorruption {
+    kind: CorruptionKind,
     node: u16,
-    harms: Option<Arc<Harms>>,
+    corruptor: Option<Arc<Corruptor>>,
 }
 
-impl Snapshots {
+impl SnapshotCorruption {
     /// Snapshots damaged in this way.
     #[must_use]
-    pub fn new(harm: Harm) -> Self {
+    pub fn new(kind: CorruptionKind) -> Self {
         Self {
-            harm,
+            kind,
             node: 0,
-            harms: None,
+            corruptor: None,
         }
     }
 
     /// How many snapshots were damaged so far.
-    fn done(&self) -> usize {
-        self.harms.as_ref().map_or(0, |harms| harms.done())
+    fn corrupted_count(&self) -> usize {
+        self.corruptor
+            .as_ref()
+            .map_or(0, |corruptor| corruptor.applied())
     }
 
     /// Kills the node, waits, and starts it. Returns whether a snapshot was sent to it.
-    async fn send_away(&self, field: &mut Field, away: Duration) -> Result<bool> {
-        field
-            .cluster
-            .fault(format!("node {} is down for {away:?}", self.node));
-        field.cluster.local.node_mut(self.node).kill().await?;
-        sleep(away).await;
-        field.start(&[self.node])?;
-        field.cluster.local.wait_ready().await?;
-        let deadline = Instant::now() + SENT_WITHIN;
-        while self.done() == 0 && Instant::now() < deadline {
+    async fn restart_after(&self, ctx: &mut FaultContext, downtime: Duration) -> Result<bool> {
+        ctx.cluster
+            .record_fault(format!("node {} is down for {downtime:?}", self.node));
+        ctx.cluster.local.node_mut(self.node).kill().await?;
+        sleep(downtime).await;
+        ctx.start(&[self.node])?;
+        ctx.cluster.local.wait_ready().await?;
+        let deadline = Instant::now() + SNAPSHOT_START_TIMEOUT;
+        while self.corrupted_count() == 0 && Instant::now() < deadline {
             sleep(Duration::from_millis(50)).await;
         }
-        Ok(self.done() > 0)
+        Ok(self.corrupted_count() > 0)
     }
 }
 
-impl Fault for Snapshots {
-    fn name(&self) -> String {
-        match self.harm {
-            Harm::Flip => "bits flipped in snapshots in transit",
-            Harm::Cut => "snapshots truncated in transit",
+impl Fault for SnapshotCorruption {
+    fn description(&self) -> String {
+        match self.kind {
+            CorruptionKind::BitFlip => "bits flipped in snapshots in transit",
+            CorruptionKind::Truncate => "snapshots truncated in transit",
         }
         .to_owned()
     }
 
-    fn mends_itself(&self) -> bool {
+    fn is_self_healing(&self) -> bool {
         true
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         vec![self.node]
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.node = field.any_node();
-            let harms = Arc::new(Harms::new(self.harm, TIMES, field.cluster.key_log()));
-            self.harms = Some(Arc::clone(&harms));
-            field.hosts.harm(self.node, harms).await?;
-            for times in 1..=TRIES_MAX {
-                if self.send_away(field, AWAY * times).await? {
+            self.node = ctx.random_node();
+            let corruptor = Arc::new(Corruptor::new(
+                self.kind,
+                CORRUPTIONS,
+                ctx.cluster.key_log(),
+            ));
+            self.corruptor = Some(Arc::clone(&corruptor));
+            ctx.hosts.corrupt_snapshots(self.node, corruptor).await?;
+            for attempt in 1..=ATTEMPTS_MAX {
+                if self.restart_after(ctx, DOWNTIME * attempt).await? {
                     return Ok(());
                 }
             }
@@ -95,14 +100,14 @@ impl Fault for Snapshots {
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let installed = until(EFFECT_LIMIT, "a snapshot is installed", async || {
-                let installed = field.cluster.metric(self.node, INSTALLED).await;
+            let installed = poll_until(EFFECT_TIMEOUT, "a snapshot is installed", async || {
+                let installed = ctx.cluster.metric(self.node, INSTALLED_METRIC).await;
                 Ok(installed.ok().flatten().filter(|count| *count > 0.0))
             });
             let installed = installed.await?;
-            let rejected = field.cluster.metric(self.node, REJECTED).await?;
+            let rejected = ctx.cluster.metric(self.node, REJECTED_METRIC).await?;
             ensure!(
                 rejected.unwrap_or_default() == 0.0,
                 "damaged data has reached a replica of node {}",
@@ -110,17 +115,17 @@ impl Fault for Snapshots {
             );
             Ok(format!(
                 "snapshots damaged {} times; no damaged data reached node {}, which has installed {installed} snapshots",
-                self.done(),
+                self.corrupted_count(),
                 self.node,
             ))
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            field.cluster.fault("snapshots arrive undamaged");
-            field.hosts.heal().await?;
-            field.prove_all_whole().await
+            ctx.cluster.record_fault("snapshots arrive undamaged");
+            ctx.hosts.heal().await?;
+            ctx.verify_all_links_up().await
         })
     }
 }

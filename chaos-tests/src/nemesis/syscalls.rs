@@ -7,12 +7,12 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::{Child, Command};
 
-use super::{EFFECT_LIMIT, Fault, Field, Step};
-use crate::test_cluster::{files, within};
+use super::{EFFECT_TIMEOUT, Fault, FaultContext, FaultFuture};
+use crate::test_cluster::{list_files, with_timeout};
 
 /// Which system calls fail, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Calls {
+pub enum Syscalls {
     /// Every sync, with `EIO`.
     Syncs,
     /// Every write to a file that the node has when the fault begins, with `EIO`.
@@ -21,77 +21,75 @@ pub enum Calls {
 
 /// A node whose system calls fail. It must end with an error instead of continuing.
 #[derive(Debug)]
-pub struct Failing {
-    calls: Calls,
+pub struct SyscallErrors {
+    syscalls: Syscalls,
     node: u16,
     strace: Option<Child>,
 }
 
-impl Failing {
+impl SyscallErrors {
     /// A fault in which `calls` fail.
     #[must_use]
-    pub fn new(calls: Calls) -> Self {
+    pub fn new(syscalls: Syscalls) -> Self {
         Self {
-            calls,
+            syscalls,
             node: 0,
             strace: None,
         }
     }
 
-    fn trace(&self, field: &Field) -> PathBuf {
-        field
-            .cluster
+    fn trace_path(&self, ctx: &FaultContext) -> PathBuf {
+        ctx.cluster
             .directory()
             .join(format!("failing-calls-{}", self.node))
     }
 
-    fn strace(&self, field: &Field, process: u32) -> Result<Command> {
+    fn strace(&self, ctx: &FaultContext, pid: u32) -> Result<Command> {
         let mut strace = Command::new("strace");
-        strace.args(["-f", "-p", &process.to_string()]);
-        match self.calls {
-            Calls::Syncs => {
+        strace.args(["-f", "-p", &pid.to_string()]);
+        match self.syscalls {
+            Syscalls::Syncs => {
                 let syncs = "fsync,fdatasync";
                 strace.args(["-e", &format!("trace={syncs}")]);
                 strace.args(["-e", &format!("inject={syncs}:error=EIO")]);
             }
-            Calls::Writes => {
+            Syscalls::Writes => {
                 let writes = "write,writev,pwrite64,pwritev,pwritev2";
                 strace.args(["-e", &format!("trace={writes}")]);
                 strace.args(["-e", &format!("inject={writes}:error=EIO")]);
                 // Only files: sockets and pipes use the same system calls.
-                for file in files(&field.cluster.local.node(self.node).data_dir())? {
+                for file in list_files(&ctx.cluster.local.node(self.node).data_dir())? {
                     strace.arg("-P").arg(file);
                 }
             }
         }
-        strace.arg("-o").arg(self.trace(field));
+        strace.arg("-o").arg(self.trace_path(ctx));
         Ok(strace)
     }
 }
 
-impl Fault for Failing {
-    fn name(&self) -> String {
-        match self.calls {
-            Calls::Syncs => "syncs that fail",
-            Calls::Writes => "writes that fail",
+impl Fault for SyscallErrors {
+    fn description(&self) -> String {
+        match self.syscalls {
+            Syscalls::Syncs => "syncs that fail",
+            Syscalls::Writes => "writes that fail",
         }
         .to_owned()
     }
 
-    fn victims(&self) -> Vec<u16> {
+    fn targets(&self) -> Vec<u16> {
         vec![self.node]
     }
 
-    fn inject<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn inject<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
-            self.node = field.any_leader().await?.0;
-            let process = field.cluster.local.node(self.node).pid();
-            let process = process.context("no process")?;
-            field
-                .cluster
-                .fault(format!("{:?} of node {} fail", self.calls, self.node));
+            self.node = ctx.random_leader().await?.0;
+            let pid = ctx.cluster.local.node(self.node).pid();
+            let pid = pid.context("no process")?;
+            ctx.cluster
+                .record_fault(format!("{:?} of node {} fail", self.syscalls, self.node));
             let strace = self
-                .strace(field, process)?
+                .strace(ctx, pid)?
                 .stdin(Stdio::null())
                 .stderr(Stdio::null())
                 .kill_on_drop(true)
@@ -101,17 +99,17 @@ impl Fault for Failing {
         })
     }
 
-    fn prove<'a>(&'a mut self, field: &'a mut Field) -> Step<'a, String> {
+    fn verify<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a, String> {
         Box::pin(async move {
-            let trace = self.trace(field);
-            let node = field.cluster.local.node_mut(self.node);
-            let ended = within(
-                EFFECT_LIMIT,
+            let trace = self.trace_path(ctx);
+            let node = ctx.cluster.local.node_mut(self.node);
+            let exit = with_timeout(
+                EFFECT_TIMEOUT,
                 "the exit of a node whose system calls fail",
                 node.wait(),
             );
-            let status = ended.await??;
-            let failed = injected(&trace)?;
+            let status = exit.await??;
+            let failed = count_injected(&trace)?;
             ensure!(failed > 0, "no system call failed");
             ensure!(
                 !status.success(),
@@ -125,20 +123,20 @@ impl Fault for Failing {
         })
     }
 
-    fn heal<'a>(&'a mut self, field: &'a mut Field) -> Step<'a> {
+    fn heal<'a>(&'a mut self, ctx: &'a mut FaultContext) -> FaultFuture<'a> {
         Box::pin(async move {
             if let Some(mut strace) = self.strace.take() {
                 // `strace` ends with the traced process.
-                within(EFFECT_LIMIT, "the exit of strace", strace.wait()).await??;
+                with_timeout(EFFECT_TIMEOUT, "the exit of strace", strace.wait()).await??;
             }
-            fs::remove_file(self.trace(field))?;
-            field.start(&[self.node])
+            fs::remove_file(self.trace_path(ctx))?;
+            ctx.start(&[self.node])
         })
     }
 }
 
 /// Counts the calls that `strace` marked as injected.
-fn injected(trace: &Path) -> Result<usize> {
+fn count_injected(trace: &Path) -> Result<usize> {
     let calls = fs::read_to_string(trace)?;
     let mut lines = calls.lines();
     Ok(lines

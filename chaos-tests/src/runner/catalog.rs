@@ -2,50 +2,51 @@
 
 use std::time::Duration;
 
-use super::combinable::PARTS;
+use super::combinable::COMBINABLE_FAULTS;
 use super::requirements::{
-    CLOCKS, DISKS, FEW_FILES, FIVE, FOUR, GROWS, NOTHING, Needs, ROOT, SHORT, SYNCS, TOGETHER, WIDE,
+    BASIC, CLOCKS, COMBINED, DISKS, FAST_COMPACTION, FIVE_NODES, FOUR_NODES, LOW_FILE_LIMIT,
+    MEMBERSHIP, ROOT, Requirements, SLOW_SYNCS, WAN,
 };
-use crate::hosts::{Delay, Harm};
+use crate::hosts::{CorruptionKind, Delay};
 use crate::nemesis::Fault;
 use crate::nemesis::backup::BackupRestore;
-use crate::nemesis::bootstrap::FoundingRace;
-use crate::nemesis::clock::{Drift, Jump};
-use crate::nemesis::combined::Together;
-use crate::nemesis::connection_flood::Flood;
-use crate::nemesis::corruption::{Damage, Part as Bytes, Wound};
-use crate::nemesis::disk::{Full, PowerLoss, ReadOnly};
-use crate::nemesis::disk_stall::{Frozen, Pace};
-use crate::nemesis::disk_wipe::Wiped;
-use crate::nemesis::group_flood::Crowd;
-use crate::nemesis::half_down::Half;
-use crate::nemesis::known_loss_cases::{Experiment, Rival};
-use crate::nemesis::membership::{Change, Growth};
+use crate::nemesis::bootstrap::BootstrapRace;
+use crate::nemesis::clock::{ClockDrift, ClockJump};
+use crate::nemesis::combined::ConcurrentFaults;
+use crate::nemesis::connection_flood::ConnectionFlood;
+use crate::nemesis::corruption::{DiskCorruption, FileFault, TargetFiles};
+use crate::nemesis::disk::{DiskFull, PowerLoss, ReadOnlyDisk};
+use crate::nemesis::disk_stall::{DiskStall, StallMode};
+use crate::nemesis::disk_wipe::DiskWipe;
+use crate::nemesis::group_flood::GroupFlood;
+use crate::nemesis::half_down::HalfDown;
+use crate::nemesis::known_loss_cases::{KnownLossCase, LossCase};
+use crate::nemesis::membership::{Change, MembershipChange};
 use crate::nemesis::memory::MemoryLimit;
-use crate::nemesis::netem::{Late, Loss, Squeeze};
-use crate::nemesis::network::{Flapping, Partition, Resets, Shape};
-use crate::nemesis::process::{Kill, PauseLeader, RollingRestart, Victims};
-use crate::nemesis::slow_sync::SlowDisks;
-use crate::nemesis::snapshot_corruption::Snapshots;
-use crate::nemesis::syscalls::{Calls, Failing};
+use crate::nemesis::netem::{BandwidthLimit, PacketDelay, PacketLoss};
+use crate::nemesis::network::{ConnectionResets, Flapping, Partition, PartitionKind};
+use crate::nemesis::process::{Kill, KillTarget, PauseLeader, RollingRestart};
+use crate::nemesis::slow_sync::SlowSyncs;
+use crate::nemesis::snapshot_corruption::SnapshotCorruption;
+use crate::nemesis::syscalls::{SyscallErrors, Syscalls};
 use crate::nemesis::upgrade::MixedVersions;
 
 /// A fault that can be selected by name.
 #[derive(Clone, Copy, Debug)]
-pub struct Kind {
+pub struct FaultSpec {
     /// Its name on the command line.
     pub name: &'static str,
     /// Its description in one line.
-    pub about: &'static str,
+    pub description: &'static str,
     /// What must be prepared before the run.
-    pub needs: Needs,
-    make: fn() -> Box<dyn Fault>,
+    pub requirements: Requirements,
+    constructor: fn() -> Box<dyn Fault>,
 }
 
-impl Kind {
+impl FaultSpec {
     /// The promises of the contract that the fault tests most. The checker always tests all promises.
     #[must_use]
-    pub fn promise(&self) -> &'static str {
+    pub fn guarantee(&self) -> &'static str {
         match self.name {
             "disk-wipe" => return "C8, C9: the node has no vote, the other nodes serve",
             "bootstrap-race" => return "no second cluster is created",
@@ -53,10 +54,13 @@ impl Kind {
             "kill-half" => return "C8: shards with a majority serve, the other shards wait",
             _ => {}
         }
-        let damages = ["flipped", "cut"];
-        if damages.iter().any(|word| self.name.starts_with(word)) {
+        let corruption_prefixes = ["flipped", "truncated"];
+        if corruption_prefixes
+            .iter()
+            .any(|prefix| self.name.starts_with(prefix))
+        {
             "C9, C8: damage is detected and repaired, clients are served"
-        } else if self.fault().keeps_majority() {
+        } else if self.build().keeps_majority() {
             "C8, C1: served by the majority, nothing lost"
         } else {
             "C1: accepted messages are still there after the restart"
@@ -65,396 +69,426 @@ impl Kind {
 
     /// Creates the fault.
     #[must_use]
-    pub fn fault(&self) -> Box<dyn Fault> {
-        (self.make)()
+    pub fn build(&self) -> Box<dyn Fault> {
+        (self.constructor)()
     }
 }
 
 /// All faults.
-pub const KINDS: &[Kind] = &[
-    Kind {
+pub const FAULTS: &[FaultSpec] = &[
+    FaultSpec {
         name: "kill-one",
-        about: "kill -9 of any node",
-        needs: NOTHING,
-        make: || Box::new(Kill::of(Victims::One)),
+        description: "kill -9 of any node",
+        requirements: BASIC,
+        constructor: || Box::new(Kill::new(KillTarget::One)),
     },
-    Kind {
+    FaultSpec {
         name: "kill-leader",
-        about: "kill -9 of a node that leads a shard",
-        needs: NOTHING,
-        make: || Box::new(Kill::of(Victims::Leader)),
+        description: "kill -9 of a node that leads a shard",
+        requirements: BASIC,
+        constructor: || Box::new(Kill::new(KillTarget::Leader)),
     },
-    Kind {
+    FaultSpec {
         name: "kill-minority",
-        about: "kill -9 of two of five nodes; every shard is on all five",
-        needs: FIVE,
-        make: || Box::new(Kill::of(Victims::Minority)),
+        description: "kill -9 of two of five nodes; every shard is on all five",
+        requirements: FIVE_NODES,
+        constructor: || Box::new(Kill::new(KillTarget::Minority)),
     },
-    Kind {
+    FaultSpec {
         name: "kill-half",
-        about: "kill -9 of all four nodes; two start again; each shard is on three nodes",
-        needs: FOUR,
-        make: || Box::<Half>::default(),
+        description: "kill -9 of all four nodes; two start again; each shard is on three nodes",
+        requirements: FOUR_NODES,
+        constructor: || Box::<HalfDown>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "kill-all",
-        about: "kill -9 of every node at once",
-        needs: NOTHING,
-        make: || Box::new(Kill::of(Victims::All)),
+        description: "kill -9 of every node at once",
+        requirements: BASIC,
+        constructor: || Box::new(Kill::new(KillTarget::All)),
     },
-    Kind {
+    FaultSpec {
         name: "pause-leader",
-        about: "SIGSTOP to a leader for longer than the election time-out",
-        needs: NOTHING,
-        make: || Box::<PauseLeader>::default(),
+        description: "SIGSTOP to a leader for longer than the election time-out",
+        requirements: BASIC,
+        constructor: || Box::<PauseLeader>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "rolling-restart",
-        about: "SIGTERM to every node in turn, each started again",
-        needs: NOTHING,
-        make: || Box::<RollingRestart>::default(),
+        description: "SIGTERM to every node in turn, each started again",
+        requirements: BASIC,
+        constructor: || Box::<RollingRestart>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "partition-majority",
-        about: "a majority and a minority of the nodes cannot reach each other",
-        needs: NOTHING,
-        make: || Box::new(Partition::new(Shape::Halves)),
+        description: "a majority and a minority of the nodes cannot reach each other",
+        requirements: BASIC,
+        constructor: || Box::new(Partition::new(PartitionKind::MajorityMinority)),
     },
-    Kind {
+    FaultSpec {
         name: "isolate-leader",
-        about: "a leader and the other nodes cannot reach each other",
-        needs: NOTHING,
-        make: || Box::new(Partition::new(Shape::IsolateLeader)),
+        description: "a leader and the other nodes cannot reach each other",
+        requirements: BASIC,
+        constructor: || Box::new(Partition::new(PartitionKind::IsolateLeader)),
     },
-    Kind {
+    FaultSpec {
         name: "one-way-out",
-        about: "packets from a leader to other nodes are dropped",
-        needs: NOTHING,
-        make: || Box::new(Partition::new(Shape::OneWayOut)),
+        description: "packets from a leader to other nodes are dropped",
+        requirements: BASIC,
+        constructor: || Box::new(Partition::new(PartitionKind::OneWayOut)),
     },
-    Kind {
+    FaultSpec {
         name: "one-way-in",
-        about: "packets from other nodes to a leader are dropped",
-        needs: NOTHING,
-        make: || Box::new(Partition::new(Shape::OneWayIn)),
+        description: "packets from other nodes to a leader are dropped",
+        requirements: BASIC,
+        constructor: || Box::new(Partition::new(PartitionKind::OneWayIn)),
     },
-    Kind {
+    FaultSpec {
         name: "bridge",
-        about: "two groups of nodes cannot reach each other; one node reaches both",
-        needs: NOTHING,
-        make: || Box::new(Partition::new(Shape::Bridge)),
+        description: "two groups of nodes cannot reach each other; one node reaches both",
+        requirements: BASIC,
+        constructor: || Box::new(Partition::new(PartitionKind::Bridge)),
     },
-    Kind {
+    FaultSpec {
         name: "flapping",
-        about: "the links of a leader are cut and restored repeatedly",
-        needs: NOTHING,
-        make: || Box::<Flapping>::default(),
+        description: "the links of a leader are cut and restored repeatedly",
+        requirements: BASIC,
+        constructor: || Box::<Flapping>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "resets",
-        about: "every connection of a node is reset, repeatedly",
-        needs: NOTHING,
-        make: || Box::<Resets>::default(),
+        description: "every connection of a node is reset, repeatedly",
+        requirements: BASIC,
+        constructor: || Box::<ConnectionResets>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "connection-flood",
-        about: "more silent connections to every node than its limit of open files",
-        needs: FEW_FILES,
-        make: || Box::<Flood>::default(),
+        description: "more silent connections to every node than its limit of open files",
+        requirements: LOW_FILE_LIMIT,
+        constructor: || Box::<ConnectionFlood>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "group-flood",
-        about: "a user floods groups of 400 numbers without accounts",
-        needs: NOTHING,
-        make: || Box::<Crowd>::default(),
+        description: "a user floods groups of 400 numbers without accounts",
+        requirements: BASIC,
+        constructor: || Box::<GroupFlood>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "loss-light",
-        about: "1% of all packets to nodes are lost",
-        needs: NOTHING,
-        make: || Box::new(Loss { percent: 1 }),
+        description: "1% of all packets to nodes are lost",
+        requirements: BASIC,
+        constructor: || Box::new(PacketLoss { percent: 1 }),
     },
-    Kind {
+    FaultSpec {
         name: "loss-heavy",
-        about: "20% of all packets to nodes are lost",
-        needs: NOTHING,
-        make: || Box::new(Loss { percent: 20 }),
+        description: "20% of all packets to nodes are lost",
+        requirements: BASIC,
+        constructor: || Box::new(PacketLoss { percent: 20 }),
     },
-    Kind {
+    FaultSpec {
         name: "jitter",
-        about: "packets to nodes are delayed by 10 to 200 ms and reordered",
-        needs: WIDE,
-        make: || {
-            Box::new(Late {
+        description: "packets to nodes are delayed by 10 to 200 ms and reordered",
+        requirements: WAN,
+        constructor: || {
+            Box::new(PacketDelay {
                 delay: delay(10, 200),
             })
         },
     },
-    Kind {
+    FaultSpec {
         name: "latency",
-        about: "packets to nodes are delayed by 100 ms: round trips of 200 ms",
-        needs: WIDE,
-        make: || {
-            Box::new(Late {
+        description: "packets to nodes are delayed by 100 ms: round trips of 200 ms",
+        requirements: WAN,
+        constructor: || {
+            Box::new(PacketDelay {
                 delay: delay(100, 100),
             })
         },
     },
-    Kind {
+    FaultSpec {
         name: "bandwidth",
-        about: "the bandwidth to each node is 4 Mbit/s",
-        needs: NOTHING,
-        make: || {
-            Box::new(Squeeze {
+        description: "the bandwidth to each node is 4 Mbit/s",
+        requirements: BASIC,
+        constructor: || {
+            Box::new(BandwidthLimit {
                 bits_per_second: 4_000_000,
             })
         },
     },
-    Kind {
+    FaultSpec {
         name: "memory",
-        about: "a leader may allocate only 8 MiB more memory",
-        needs: ROOT,
-        make: || Box::<MemoryLimit>::default(),
+        description: "a leader may allocate only 8 MiB more memory",
+        requirements: ROOT,
+        constructor: || Box::<MemoryLimit>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "power-one",
-        about: "power loss of one node: its unsynced data is gone",
-        needs: DISKS,
-        make: || Box::new(PowerLoss::one()),
+        description: "power loss of one node: its unsynced data is gone",
+        requirements: DISKS,
+        constructor: || Box::new(PowerLoss::one()),
     },
-    Kind {
+    FaultSpec {
         name: "power-all",
-        about: "power loss of all nodes at once",
-        needs: DISKS,
-        make: || Box::new(PowerLoss::all()),
+        description: "power loss of all nodes at once",
+        requirements: DISKS,
+        constructor: || Box::new(PowerLoss::all()),
     },
-    Kind {
+    FaultSpec {
         name: "disk-full",
-        about: "the disk of a leader is full",
-        needs: DISKS,
-        make: || Box::<Full>::default(),
+        description: "the disk of a leader is full",
+        requirements: DISKS,
+        constructor: || Box::<DiskFull>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "disk-hangs",
-        about: "the disk of a leader hangs",
-        needs: DISKS,
-        make: || Box::new(Frozen::new(Pace::Hangs)),
+        description: "the disk of a leader hangs",
+        requirements: DISKS,
+        constructor: || Box::new(DiskStall::new(StallMode::Hang)),
     },
-    Kind {
+    FaultSpec {
         name: "disk-stalls",
-        about: "the disk of a leader stalls for 500 ms, repeatedly",
-        needs: DISKS,
-        make: || Box::new(Frozen::new(Pace::Stalls)),
+        description: "the disk of a leader stalls for 500 ms, repeatedly",
+        requirements: DISKS,
+        constructor: || Box::new(DiskStall::new(StallMode::Intermittent)),
     },
-    Kind {
+    FaultSpec {
         name: "disk-slow",
-        about: "the disk of a leader is slow: it stops for 60 ms of every 70 ms",
-        needs: DISKS,
-        make: || Box::new(Frozen::new(Pace::Slow)),
+        description: "the disk of a leader is slow: it stops for 60 ms of every 70 ms",
+        requirements: DISKS,
+        constructor: || Box::new(DiskStall::new(StallMode::Slow)),
     },
-    Kind {
+    FaultSpec {
         name: "syncs-slow",
-        about: "each sync takes 250 ms longer on all nodes, and a leader is killed",
-        needs: SYNCS,
-        make: || Box::<SlowDisks>::default(),
+        description: "each sync takes 250 ms longer on all nodes, and a leader is killed",
+        requirements: SLOW_SYNCS,
+        constructor: || Box::<SlowSyncs>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "sync-errors",
-        about: "every sync of a leader fails",
-        needs: NOTHING,
-        make: || Box::new(Failing::new(Calls::Syncs)),
+        description: "every sync of a leader fails",
+        requirements: BASIC,
+        constructor: || Box::new(SyscallErrors::new(Syscalls::Syncs)),
     },
-    Kind {
+    FaultSpec {
         name: "write-errors",
-        about: "writes of a leader to its files fail",
-        needs: NOTHING,
-        make: || Box::new(Failing::new(Calls::Writes)),
+        description: "writes of a leader to its files fail",
+        requirements: BASIC,
+        constructor: || Box::new(SyscallErrors::new(Syscalls::Writes)),
     },
-    Kind {
+    FaultSpec {
         name: "read-only",
-        about: "the file system of a leader becomes read-only",
-        needs: DISKS,
-        make: || Box::<ReadOnly>::default(),
+        description: "the file system of a leader becomes read-only",
+        requirements: DISKS,
+        constructor: || Box::<ReadOnlyDisk>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "disk-wipe",
-        about: "a node starts again on an empty disk",
-        needs: NOTHING,
-        make: || Box::<Wiped>::default(),
+        description: "a node starts again on an empty disk",
+        requirements: BASIC,
+        constructor: || Box::<DiskWipe>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "flipped-log",
-        about: "a bit flipped in the synced write-ahead log of a node",
-        needs: NOTHING,
-        make: || Box::new(Damage::dead(Bytes::Log, Wound::Flip)),
+        description: "a bit flipped in the synced write-ahead log of a node",
+        requirements: BASIC,
+        constructor: || {
+            Box::new(DiskCorruption::while_stopped(
+                TargetFiles::Wal,
+                FileFault::BitFlip,
+            ))
+        },
     },
-    Kind {
+    FaultSpec {
         name: "truncated-log",
-        about: "the synced write-ahead log of a node truncated to half",
-        needs: NOTHING,
-        make: || Box::new(Damage::dead(Bytes::Log, Wound::Cut)),
+        description: "the synced write-ahead log of a node truncated to half",
+        requirements: BASIC,
+        constructor: || {
+            Box::new(DiskCorruption::while_stopped(
+                TargetFiles::Wal,
+                FileFault::Truncate,
+            ))
+        },
     },
-    Kind {
+    FaultSpec {
         name: "flipped-tables",
-        about: "a bit flipped in every table of a running node",
-        needs: SHORT,
-        make: || Box::new(Damage::running(Bytes::Tables, Wound::Flip)),
+        description: "a bit flipped in every table of a running node",
+        requirements: FAST_COMPACTION,
+        constructor: || {
+            Box::new(DiskCorruption::running(
+                TargetFiles::Tables,
+                FileFault::BitFlip,
+            ))
+        },
     },
-    Kind {
+    FaultSpec {
         name: "truncated-tables",
-        about: "every table of a running node truncated to half",
-        needs: SHORT,
-        make: || Box::new(Damage::running(Bytes::Tables, Wound::Cut)),
+        description: "every table of a running node truncated to half",
+        requirements: FAST_COMPACTION,
+        constructor: || {
+            Box::new(DiskCorruption::running(
+                TargetFiles::Tables,
+                FileFault::Truncate,
+            ))
+        },
     },
-    Kind {
+    FaultSpec {
         name: "flipped-tables-dead",
-        about: "a bit flipped in every table of a dead node",
-        needs: SHORT,
-        make: || Box::new(Damage::dead(Bytes::Tables, Wound::Flip)),
+        description: "a bit flipped in every table of a dead node",
+        requirements: FAST_COMPACTION,
+        constructor: || {
+            Box::new(DiskCorruption::while_stopped(
+                TargetFiles::Tables,
+                FileFault::BitFlip,
+            ))
+        },
     },
-    Kind {
+    FaultSpec {
         name: "truncated-tables-dead",
-        about: "every table of a dead node truncated to half",
-        needs: SHORT,
-        make: || Box::new(Damage::dead(Bytes::Tables, Wound::Cut)),
+        description: "every table of a dead node truncated to half",
+        requirements: FAST_COMPACTION,
+        constructor: || {
+            Box::new(DiskCorruption::while_stopped(
+                TargetFiles::Tables,
+                FileFault::Truncate,
+            ))
+        },
     },
-    Kind {
+    FaultSpec {
         name: "flipped-snapshot",
-        about: "bits flipped in snapshots in transit to a node that was down",
-        needs: SHORT,
-        make: || Box::new(Snapshots::new(Harm::Flip)),
+        description: "bits flipped in snapshots in transit to a node that was down",
+        requirements: FAST_COMPACTION,
+        constructor: || Box::new(SnapshotCorruption::new(CorruptionKind::BitFlip)),
     },
-    Kind {
+    FaultSpec {
         name: "truncated-snapshot",
-        about: "snapshots truncated in transit to a node that was down",
-        needs: SHORT,
-        make: || Box::new(Snapshots::new(Harm::Cut)),
+        description: "snapshots truncated in transit to a node that was down",
+        requirements: FAST_COMPACTION,
+        constructor: || Box::new(SnapshotCorruption::new(CorruptionKind::Truncate)),
     },
-    Kind {
+    FaultSpec {
         name: "receiver-killed",
-        about: "5,000 messages; the recipient's node is killed while the recipient receives",
-        needs: NOTHING,
-        make: || Box::new(Rival::new(Experiment::ReceiverKilled)),
+        description: "5,000 messages; the recipient's node is killed while the recipient receives",
+        requirements: BASIC,
+        constructor: || Box::new(KnownLossCase::new(LossCase::ReceiverKilled)),
     },
-    Kind {
+    FaultSpec {
         name: "link-dead",
-        about: "2,000 messages to a recipient whose link is cut; then its node is killed",
-        needs: NOTHING,
-        make: || Box::new(Rival::new(Experiment::LinkDead)),
+        description: "2,000 messages to a recipient whose link is cut; then its node is killed",
+        requirements: BASIC,
+        constructor: || Box::new(KnownLossCase::new(LossCase::LinkDead)),
     },
-    Kind {
+    FaultSpec {
         name: "all-killed",
-        about: "5,000 messages; all nodes are killed after the last one is accepted",
-        needs: NOTHING,
-        make: || Box::new(Rival::new(Experiment::AllKilled)),
+        description: "5,000 messages; all nodes are killed after the last one is accepted",
+        requirements: BASIC,
+        constructor: || Box::new(KnownLossCase::new(LossCase::AllKilled)),
     },
-    Kind {
+    FaultSpec {
         name: "pair",
-        about: "two faults at the same time, drawn from the seed, on five nodes",
-        needs: TOGETHER,
-        make: || Box::new(Together::new(2, PARTS)),
+        description: "two faults at the same time, drawn from the seed, on five nodes",
+        requirements: COMBINED,
+        constructor: || Box::new(ConcurrentFaults::new(2, COMBINABLE_FAULTS)),
     },
-    Kind {
+    FaultSpec {
         name: "triple",
-        about: "three faults at the same time, drawn from the seed, on five nodes",
-        needs: TOGETHER,
-        make: || Box::new(Together::new(3, PARTS)),
+        description: "three faults at the same time, drawn from the seed, on five nodes",
+        requirements: COMBINED,
+        constructor: || Box::new(ConcurrentFaults::new(3, COMBINABLE_FAULTS)),
     },
-    Kind {
+    FaultSpec {
         name: "clock-minutes",
-        about: "a leader's clock jumps ten minutes ahead and behind",
-        needs: CLOCKS,
-        make: || Box::new(Jump::by(600)),
+        description: "a leader's clock jumps ten minutes ahead and behind",
+        requirements: CLOCKS,
+        constructor: || Box::new(ClockJump::by(600)),
     },
-    Kind {
+    FaultSpec {
         name: "clock-years",
-        about: "a leader's clock jumps ten years ahead and behind",
-        needs: CLOCKS,
-        make: || Box::new(Jump::by(10 * 365 * 86_400)),
+        description: "a leader's clock jumps ten years ahead and behind",
+        requirements: CLOCKS,
+        constructor: || Box::new(ClockJump::by(10 * 365 * 86_400)),
     },
-    Kind {
+    FaultSpec {
         name: "clock-drift",
-        about: "a leader's clock runs 10% too fast",
-        needs: CLOCKS,
-        make: || Box::<Drift>::default(),
+        description: "a leader's clock runs 10% too fast",
+        requirements: CLOCKS,
+        constructor: || Box::<ClockDrift>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "mixed-versions",
-        about: "the next program beside this one: up, down and up again, with kills and partitions; then its level becomes active",
-        needs: NOTHING,
-        make: || Box::<MixedVersions>::default(),
+        description: "the next program beside this one: up, down and up again, with kills and partitions; then its level becomes active",
+        requirements: BASIC,
+        constructor: || Box::<MixedVersions>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "backup-restore",
-        about: "a backup while a leader is killed; it is restored as a second cluster, which grows to five nodes",
-        needs: NOTHING,
-        make: || Box::<BackupRestore>::default(),
+        description: "a backup while a leader is killed; it is restored as a second cluster, which grows to five nodes",
+        requirements: BASIC,
+        constructor: || Box::<BackupRestore>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "bootstrap-race",
-        about: "three nodes are killed and started while they create the cluster",
-        needs: GROWS,
-        make: || Box::<FoundingRace>::default(),
+        description: "three nodes are killed and started while they create the cluster",
+        requirements: MEMBERSHIP,
+        constructor: || Box::<BootstrapRace>::default(),
     },
-    Kind {
+    FaultSpec {
         name: "join",
-        about: "two nodes join at once; another is killed meanwhile",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::Join)),
+        description: "two nodes join at once; another is killed meanwhile",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::Join)),
     },
-    Kind {
+    FaultSpec {
         name: "join-lost-disk",
-        about: "two nodes join at once, and one of them loses its disk meanwhile",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::JoinAndLose)),
+        description: "two nodes join at once, and one of them loses its disk meanwhile",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::JoinAndLoseDisk)),
     },
-    Kind {
+    FaultSpec {
         name: "remove",
-        about: "a node leaves the cluster; another is killed meanwhile",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::Remove)),
+        description: "a node leaves the cluster; another is killed meanwhile",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::Remove)),
     },
-    Kind {
+    FaultSpec {
         name: "replace",
-        about: "a dead node is declared lost, and its replicas are created again on others",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::Replace)),
+        description: "a dead node is declared lost, and its replicas are created again on others",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::Replace)),
     },
-    Kind {
+    FaultSpec {
         name: "lost-volume",
-        about: "a node starts again on an empty disk, and takes its own place",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::LostVolume)),
+        description: "a node starts again on an empty disk, and takes its own place",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::LostVolume)),
     },
-    Kind {
+    FaultSpec {
         name: "unmounted",
-        about: "two of a shard's three nodes run on empty disks for a while, and then on their own again",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::Unmounted)),
+        description: "two of a shard's three nodes run on empty disks for a while, and then on their own again",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::Unmounted)),
     },
-    Kind {
+    FaultSpec {
         name: "shard-recovery",
-        about: "two of a shard's three disks are lost, an administrator recovers the shard, and the messages go on",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::Recovered)),
+        description: "two of a shard's three disks are lost, an administrator recovers the shard, and the messages go on",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::ShardRecovery)),
     },
-    Kind {
+    FaultSpec {
         name: "zone-lost",
-        about: "kill -9 of all nodes of one of three zones",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::ZoneLost)),
+        description: "kill -9 of all nodes of one of three zones",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::ZoneLost)),
     },
-    Kind {
+    FaultSpec {
         name: "address-change",
-        about: "a node starts again with another address for other nodes",
-        needs: GROWS,
-        make: || Box::new(Growth::of(Change::Renamed)),
+        description: "a node starts again with another address for other nodes",
+        requirements: MEMBERSHIP,
+        constructor: || Box::new(MembershipChange::new(Change::AddressChange)),
     },
 ];
 
-const fn delay(least_ms: u64, most_ms: u64) -> Delay {
+const fn delay(min_ms: u64, max_ms: u64) -> Delay {
     Delay {
-        least: Duration::from_millis(least_ms),
-        most: Duration::from_millis(most_ms),
+        min: Duration::from_millis(min_ms),
+        max: Duration::from_millis(max_ms),
     }
 }

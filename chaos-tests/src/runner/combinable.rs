@@ -1,78 +1,92 @@
 //! The faults that can happen at the same time, and what each takes from the cluster.
 
 use crate::nemesis::Fault;
-use crate::nemesis::clock::Jump;
-use crate::nemesis::combined::{Part, Uses};
-use crate::nemesis::corruption::{Damage, Part as Bytes, Wound};
-use crate::nemesis::disk::{Full, PowerLoss, ReadOnly};
-use crate::nemesis::disk_stall::{Frozen, Pace};
+use crate::nemesis::clock::ClockJump;
+use crate::nemesis::combined::{CombinableFault, Resource};
+use crate::nemesis::corruption::{DiskCorruption, FileFault, TargetFiles};
+use crate::nemesis::disk::{DiskFull, PowerLoss, ReadOnlyDisk};
+use crate::nemesis::disk_stall::{DiskStall, StallMode};
 use crate::nemesis::memory::MemoryLimit;
-use crate::nemesis::netem::Loss;
-use crate::nemesis::network::{Flapping, Partition, Resets, Shape};
-use crate::nemesis::process::{Kill, PauseLeader, Victims};
-use crate::nemesis::syscalls::{Calls, Failing};
+use crate::nemesis::netem::PacketLoss;
+use crate::nemesis::network::{ConnectionResets, Flapping, Partition, PartitionKind};
+use crate::nemesis::process::{Kill, KillTarget, PauseLeader};
+use crate::nemesis::syscalls::{SyscallErrors, Syscalls};
 
 /// The faults that `pair` and `triple` combine.
-pub(super) const PARTS: &[Part] = &[
-    takes("kill-leader", || Box::new(Kill::of(Victims::Leader))),
-    takes("pause-leader", || Box::<PauseLeader>::default()),
-    links("isolate-leader", 1, || {
-        Box::new(Partition::new(Shape::IsolateLeader))
+pub(super) const COMBINABLE_FAULTS: &[CombinableFault] = &[
+    node_fault("kill-leader", || Box::new(Kill::new(KillTarget::Leader))),
+    node_fault("pause-leader", || Box::<PauseLeader>::default()),
+    link_fault("isolate-leader", 1, || {
+        Box::new(Partition::new(PartitionKind::IsolateLeader))
     }),
-    links("one-way-out", 1, || {
-        Box::new(Partition::new(Shape::OneWayOut))
+    link_fault("one-way-out", 1, || {
+        Box::new(Partition::new(PartitionKind::OneWayOut))
     }),
-    links("flapping", 1, || Box::<Flapping>::default()),
-    links("resets", 0, || Box::<Resets>::default()),
-    links("loss-light", 0, || Box::new(Loss { percent: 1 })),
-    Part {
-        uses: Uses::Memory,
-        ..takes("memory", || Box::<MemoryLimit>::default())
+    link_fault("flapping", 1, || Box::<Flapping>::default()),
+    link_fault("resets", 0, || Box::<ConnectionResets>::default()),
+    link_fault("loss-light", 0, || Box::new(PacketLoss { percent: 1 })),
+    CombinableFault {
+        resource: Resource::Memory,
+        ..node_fault("memory", || Box::<MemoryLimit>::default())
     },
-    takes("power-one", || Box::new(PowerLoss::one())),
-    takes("disk-full", || Box::<Full>::default()),
-    takes("disk-hangs", || Box::new(Frozen::new(Pace::Hangs))),
-    takes("disk-stalls", || Box::new(Frozen::new(Pace::Stalls))),
-    takes("disk-slow", || Box::new(Frozen::new(Pace::Slow))),
-    takes("sync-errors", || Box::new(Failing::new(Calls::Syncs))),
-    takes("read-only", || Box::<ReadOnly>::default()),
-    damages("flipped-log", || {
-        Box::new(Damage::dead(Bytes::Log, Wound::Flip))
+    node_fault("power-one", || Box::new(PowerLoss::one())),
+    node_fault("disk-full", || Box::<DiskFull>::default()),
+    node_fault("disk-hangs", || Box::new(DiskStall::new(StallMode::Hang))),
+    node_fault("disk-stalls", || {
+        Box::new(DiskStall::new(StallMode::Intermittent))
     }),
-    damages("flipped-tables", || {
-        Box::new(Damage::running(Bytes::Tables, Wound::Flip))
+    node_fault("disk-slow", || Box::new(DiskStall::new(StallMode::Slow))),
+    node_fault("sync-errors", || {
+        Box::new(SyscallErrors::new(Syscalls::Syncs))
     }),
-    Part {
-        takes: 0,
-        ..takes("clock-minutes", || Box::new(Jump::by(600)))
+    node_fault("read-only", || Box::<ReadOnlyDisk>::default()),
+    disk_fault("flipped-log", || {
+        Box::new(DiskCorruption::while_stopped(
+            TargetFiles::Wal,
+            FileFault::BitFlip,
+        ))
+    }),
+    disk_fault("flipped-tables", || {
+        Box::new(DiskCorruption::running(
+            TargetFiles::Tables,
+            FileFault::BitFlip,
+        ))
+    }),
+    CombinableFault {
+        nodes_down: 0,
+        ..node_fault("clock-minutes", || Box::new(ClockJump::by(600)))
     },
-    Part {
-        takes: 0,
-        ..takes("clock-years", || Box::new(Jump::by(10 * 365 * 86_400)))
+    CombinableFault {
+        nodes_down: 0,
+        ..node_fault("clock-years", || Box::new(ClockJump::by(10 * 365 * 86_400)))
     },
 ];
 
-const fn takes(name: &'static str, make: fn() -> Box<dyn Fault>) -> Part {
-    Part {
+const fn node_fault(name: &'static str, build: fn() -> Box<dyn Fault>) -> CombinableFault {
+    CombinableFault {
         name,
-        takes: 1,
-        uses: Uses::Nodes,
-        make,
+        nodes_down: 1,
+        resource: Resource::Nodes,
+        build,
     }
 }
 
-const fn damages(name: &'static str, make: fn() -> Box<dyn Fault>) -> Part {
-    Part {
-        uses: Uses::Disk,
-        ..takes(name, make)
+const fn disk_fault(name: &'static str, build: fn() -> Box<dyn Fault>) -> CombinableFault {
+    CombinableFault {
+        resource: Resource::Disk,
+        ..node_fault(name, build)
     }
 }
 
-const fn links(name: &'static str, takes: u16, make: fn() -> Box<dyn Fault>) -> Part {
-    Part {
+const fn link_fault(
+    name: &'static str,
+    nodes_down: u16,
+    build: fn() -> Box<dyn Fault>,
+) -> CombinableFault {
+    CombinableFault {
         name,
-        takes,
-        uses: Uses::Links,
-        make,
+        nodes_down,
+        resource: Resource::Links,
+        build,
     }
 }

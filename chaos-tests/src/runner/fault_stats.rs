@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::SHARDS;
 use crate::history::{Event, Record};
 use crate::test_cluster::shard_of;
-use crate::workload::Sdk;
+use crate::workload::SdkWorkload;
 
 /// A period, in microseconds since the start of the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -27,27 +27,27 @@ impl Span {
 
     /// Its duration.
     #[must_use]
-    pub fn ms(&self) -> u64 {
+    pub fn duration_ms(&self) -> u64 {
         self.to_us.saturating_sub(self.from_us) / 1000
     }
 
     /// The pieces of this span that none of the others covers.
-    fn without(self, others: &[Self]) -> Vec<Self> {
-        let mut left = vec![self];
+    fn subtract(self, others: &[Self]) -> Vec<Self> {
+        let mut remaining = vec![self];
         for other in others {
-            left = left
+            remaining = remaining
                 .into_iter()
                 .flat_map(|span| {
                     let before = Self {
                         to_us: span.to_us.min(other.from_us),
                         ..span
                     };
-                    let behind = Self {
+                    let after = Self {
                         from_us: span.from_us.max(other.to_us),
                         ..span
                     };
                     if span.overlaps(other) {
-                        vec![before, behind]
+                        vec![before, after]
                     } else {
                         vec![span]
                     }
@@ -55,13 +55,13 @@ impl Span {
                 .filter(|span| span.from_us < span.to_us)
                 .collect();
         }
-        left
+        remaining
     }
 }
 
 /// One fault, from its injection until the cluster was whole again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Row {
+pub struct FaultStats {
     /// Name of the fault.
     pub fault: String,
     /// Whether every shard kept its majority.
@@ -89,7 +89,7 @@ pub struct Row {
 
 /// A time in which a shard did not answer although a client waited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Gap {
+pub struct Outage {
     /// The shard.
     pub shard: u32,
     /// The period.
@@ -98,83 +98,94 @@ pub struct Gap {
 
 /// All faults of a history, in order. `gaps` are the gaps while a majority was up.
 #[must_use]
-pub fn rows(history: &[Record], gaps: &[Gap]) -> Vec<Row> {
-    let mut rows: Vec<Row> = Vec::new();
+pub fn per_fault(history: &[Record], outages: &[Outage]) -> Vec<FaultStats> {
+    let mut all_stats: Vec<FaultStats> = Vec::new();
     let end = history.last().map_or(0, |record| record.at_us);
-    let (mut before, mut seen) = (0, HashSet::new());
+    let (mut accepted_since_recovery, mut seen) = (0, HashSet::new());
     for record in history {
-        let at = record.at_us;
+        let at_us = record.at_us;
         // A message that is sent again is accepted again, but counts once.
         if let Event::Accepted { client, to, id, .. } = &record.event
             && !seen.insert((*client, to.as_str(), id.as_str()))
         {
             continue;
         }
-        before = match &record.event {
-            Event::Accepted { .. } => before + 1,
+        accepted_since_recovery = match &record.event {
+            Event::Accepted { .. } => accepted_since_recovery + 1,
             Event::Recovered => 0,
-            _ => before,
+            _ => accepted_since_recovery,
         };
         match &record.event {
             Event::FaultBegins {
                 fault,
                 majority,
                 mends_itself,
-            } => rows.push(Row {
+            } => all_stats.push(FaultStats {
                 fault: fault.clone(),
                 majority: *majority,
                 mends_itself: *mends_itself,
                 proof: String::new(),
                 whole: Span {
-                    from_us: at,
+                    from_us: at_us,
                     to_us: end,
                 },
                 lasted: Span {
-                    from_us: if *mends_itself { at } else { end },
+                    from_us: if *mends_itself { at_us } else { end },
                     to_us: end,
                 },
-                accepted: if *majority { 0 } else { before },
+                accepted: if *majority {
+                    0
+                } else {
+                    accepted_since_recovery
+                },
                 delivered: 0,
                 recovery_ms: 0,
                 longest_unavailable_ms: 0,
                 served_again_ms: None,
             }),
             event => {
-                let Some(row) = rows.last_mut() else { continue };
-                note(row, event, at, end);
+                let Some(stats) = all_stats.last_mut() else {
+                    continue;
+                };
+                record_event(stats, event, at_us, end);
             }
         }
     }
-    for (row, ms) in served_again(history, &rows) {
-        rows[row].served_again_ms = Some(ms);
+    for (stats, ms) in failover_times(history, &all_stats) {
+        all_stats[stats].served_again_ms = Some(ms);
     }
-    for row in &mut rows {
-        let longest = gaps.iter().filter(|gap| gap.span.overlaps(&row.whole));
-        row.longest_unavailable_ms = longest.map(|gap| gap.span.ms()).max().unwrap_or(0);
+    for stats in &mut all_stats {
+        let longest = outages
+            .iter()
+            .filter(|outage| outage.span.overlaps(&stats.whole));
+        stats.longest_unavailable_ms = longest
+            .map(|outage| outage.span.duration_ms())
+            .max()
+            .unwrap_or(0);
     }
-    rows
+    all_stats
 }
 
 /// For each row in which a leader was killed: time until the last of its shards accepted a message that was sent after the
 /// kill.
-fn served_again(history: &[Record], rows: &[Row]) -> Vec<(usize, u64)> {
-    let mut found = Vec::new();
-    for (number, row) in rows.iter().enumerate() {
-        let from = history.partition_point(|record| record.at_us < row.whole.from_us);
-        let of_row = || history[from..].iter();
-        let died = of_row().take_while(|record| record.at_us <= row.whole.to_us);
-        let died = died
+fn failover_times(history: &[Record], all_stats: &[FaultStats]) -> Vec<(usize, u64)> {
+    let mut times = Vec::new();
+    for (index, stats) in all_stats.iter().enumerate() {
+        let from = history.partition_point(|record| record.at_us < stats.whole.from_us);
+        let records_since = || history[from..].iter();
+        let kill = records_since().take_while(|record| record.at_us <= stats.whole.to_us);
+        let kill = kill
             .enumerate()
-            .find_map(|(place, record)| match &record.event {
-                Event::LeaderDies { shards } => Some((place, record.at_us, shards)),
+            .find_map(|(offset, record)| match &record.event {
+                Event::LeaderDies { shards } => Some((offset, record.at_us, shards)),
                 _ => None,
             });
-        let Some((place, at, shards)) = died else {
+        let Some((offset, killed_at_us, shards)) = kill else {
             continue;
         };
         let mut waiting: BTreeSet<u32> = shards.iter().copied().collect();
         let mut sent = HashSet::new();
-        for record in of_row().skip(place) {
+        for record in records_since().skip(offset) {
             match &record.event {
                 Event::Sent { client, to, id, .. } if is_timed(to) => {
                     sent.insert((*client, to.as_str(), id.as_str()));
@@ -187,32 +198,32 @@ fn served_again(history: &[Record], rows: &[Row]) -> Vec<(usize, u64)> {
                 _ => continue,
             }
             if waiting.is_empty() {
-                found.push((number, (record.at_us - at) / 1000));
+                times.push((index, (record.at_us - killed_at_us) / 1000));
                 break;
             }
         }
     }
-    found
+    times
 }
 
-fn note(row: &mut Row, event: &Event, at: u64, end: u64) {
-    let lasts = row.lasted.from_us <= at && row.lasted.to_us == end;
+fn record_event(stats: &mut FaultStats, event: &Event, at_us: u64, end: u64) {
+    let is_active = stats.lasted.from_us <= at_us && stats.lasted.to_us == end;
     match event {
-        Event::FaultProved { proof } => row.proof.clone_from(proof),
-        Event::Recovered => row.whole.to_us = at,
-        Event::Accepted { .. } if lasts && row.majority => row.accepted += 1,
-        Event::Delivered { .. } if lasts => row.delivered += 1,
+        Event::FaultProved { proof } => stats.proof.clone_from(proof),
+        Event::Recovered => stats.whole.to_us = at_us,
+        Event::Accepted { .. } if is_active && stats.majority => stats.accepted += 1,
+        Event::Delivered { .. } if is_active => stats.delivered += 1,
         _ => {}
     }
-    match (event, row.mends_itself) {
-        (Event::FaultProved { .. }, false) => row.lasted.from_us = at,
-        (Event::FaultEnds, false) => row.lasted.to_us = at,
+    match (event, stats.mends_itself) {
+        (Event::FaultProved { .. }, false) => stats.lasted.from_us = at_us,
+        (Event::FaultEnds, false) => stats.lasted.to_us = at_us,
         (Event::Recovered, false) => {
-            row.recovery_ms = at.saturating_sub(row.lasted.to_us) / 1000;
+            stats.recovery_ms = at_us.saturating_sub(stats.lasted.to_us) / 1000;
         }
         (Event::Recovered, true) => {
-            row.lasted.to_us = at;
-            row.recovery_ms = row.lasted.ms();
+            stats.lasted.to_us = at_us;
+            stats.recovery_ms = stats.lasted.duration_ms();
         }
         _ => {}
     }
@@ -220,7 +231,7 @@ fn note(row: &mut Row, event: &Event, at: u64, end: u64) {
 
 /// Totals of one fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Sum {
+pub struct FaultSummary {
     /// Name of the fault.
     pub fault: String,
     /// Number of its runs.
@@ -235,39 +246,47 @@ pub struct Sum {
 
 /// The totals of each fault, ordered by name.
 #[must_use]
-pub fn sums(rows: &[Row]) -> Vec<Sum> {
-    let mut by_fault: BTreeMap<&str, Vec<&Row>> = BTreeMap::new();
-    for row in rows {
-        by_fault.entry(&row.fault).or_default().push(row);
+pub fn summarize(all_stats: &[FaultStats]) -> Vec<FaultSummary> {
+    let mut by_fault: BTreeMap<&str, Vec<&FaultStats>> = BTreeMap::new();
+    for stats in all_stats {
+        by_fault.entry(&stats.fault).or_default().push(stats);
     }
-    let sums = by_fault.into_iter().map(|(fault, rows)| {
-        let mut gaps: Vec<u64> = rows.iter().map(|row| row.longest_unavailable_ms).collect();
-        gaps.sort_unstable();
-        let at = |percent: usize| gaps[(gaps.len() * percent).div_ceil(100).max(1) - 1];
-        Sum {
+    let summaries = by_fault.into_iter().map(|(fault, all_stats)| {
+        let mut durations: Vec<u64> = all_stats
+            .iter()
+            .map(|stats| stats.longest_unavailable_ms)
+            .collect();
+        durations.sort_unstable();
+        let percentile =
+            |percent: usize| durations[(durations.len() * percent).div_ceil(100).max(1) - 1];
+        FaultSummary {
             fault: fault.to_owned(),
-            runs: rows.len(),
-            accepted: rows.iter().map(|row| row.accepted).sum(),
-            unavailable_ms: [at(50), at(99), at(100)],
-            recovery_ms: rows.iter().map(|row| row.recovery_ms).max().unwrap_or(0),
+            runs: all_stats.len(),
+            accepted: all_stats.iter().map(|stats| stats.accepted).sum(),
+            unavailable_ms: [percentile(50), percentile(99), percentile(100)],
+            recovery_ms: all_stats
+                .iter()
+                .map(|stats| stats.recovery_ms)
+                .max()
+                .unwrap_or(0),
         }
     });
-    sums.collect()
+    summaries.collect()
 }
 
 /// The gaps in which a shard did not answer although a message waited, without the times in which a majority was missing.
 #[must_use]
-pub fn gaps(history: &[Record], shards: u32) -> Vec<Gap> {
-    let mut waiting: BTreeMap<u32, Waiting> = BTreeMap::new();
-    let mut gaps = Vec::new();
+pub fn find_outages(history: &[Record], shards: u32) -> Vec<Outage> {
+    let mut waiting: BTreeMap<u32, ShardBacklog> = BTreeMap::new();
+    let mut outages = Vec::new();
     let end = history.last().map_or(0, |record| record.at_us);
     for record in history {
-        let at = record.at_us;
+        let at_us = record.at_us;
         match &record.event {
             Event::Sent { to, .. } if is_timed(to) => {
                 let shard = waiting.entry(shard_of(to, shards)).or_default();
-                shard.since_us.get_or_insert(at);
-                shard.open += 1;
+                shard.since_us.get_or_insert(at_us);
+                shard.pending += 1;
             }
             Event::Accepted { to, .. } | Event::Rejected { to, .. } if is_timed(to) => {
                 let shard = shard_of(to, shards);
@@ -275,12 +294,12 @@ pub fn gaps(history: &[Record], shards: u32) -> Vec<Gap> {
                 if let Some(since) = state.since_us {
                     let span = Span {
                         from_us: since,
-                        to_us: at,
+                        to_us: at_us,
                     };
-                    gaps.push(Gap { shard, span });
+                    outages.push(Outage { shard, span });
                 }
-                state.open = state.open.saturating_sub(1);
-                state.since_us = (state.open > 0).then_some(at);
+                state.pending = state.pending.saturating_sub(1);
+                state.since_us = (state.pending > 0).then_some(at_us);
             }
             _ => {}
         }
@@ -291,46 +310,46 @@ pub fn gaps(history: &[Record], shards: u32) -> Vec<Gap> {
                 from_us: since,
                 to_us: end,
             };
-            gaps.push(Gap { shard, span });
+            outages.push(Outage { shard, span });
         }
     }
-    let dark = without_majority(history);
-    let pieces = gaps.into_iter().flat_map(|gap| {
-        let spans = gap.span.without(&dark);
-        spans.into_iter().map(move |span| Gap { span, ..gap })
+    let no_majority = majority_loss_spans(history);
+    let pieces = outages.into_iter().flat_map(|outage| {
+        let spans = outage.span.subtract(&no_majority);
+        spans.into_iter().map(move |span| Outage { span, ..outage })
     });
     pieces.collect()
 }
 
 /// Whether the times of messages to this user measure the cluster. Those of the SDK's chat are recorded late.
 pub(super) fn is_timed(to: &str) -> bool {
-    !Sdk::USERS.contains(&to)
+    !SdkWorkload::USERS.contains(&to)
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
-    open: usize,
+struct ShardBacklog {
+    pending: usize,
     since_us: Option<u64>,
 }
 
 /// From injection to recovery of every fault that takes the majority.
-fn without_majority(history: &[Record]) -> Vec<Span> {
-    let none: &[Gap] = &[];
-    let rows = rows(history, none);
-    let taken = rows.iter().filter(|row| !row.majority);
-    taken.map(|row| row.whole).collect()
+fn majority_loss_spans(history: &[Record]) -> Vec<Span> {
+    let none: &[Outage] = &[];
+    let all_stats = per_fault(history, none);
+    let lost_majority = all_stats.iter().filter(|stats| !stats.majority);
+    lost_majority.map(|stats| stats.whole).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{ClientRun, Digest, Place};
+    use crate::history::{ClientId, Digest, MessageRef};
 
     const BOB: &str = "+15550002";
 
     fn sent(id: &str) -> Event {
         Event::Sent {
-            client: ClientRun(1),
+            client: ClientId(1),
             to: BOB.to_owned(),
             id: id.to_owned(),
             body: Digest::of(b""),
@@ -340,17 +359,17 @@ mod tests {
 
     fn accepted(id: &str) -> Event {
         Event::Accepted {
-            client: ClientRun(1),
+            client: ClientId(1),
             to: BOB.to_owned(),
             id: id.to_owned(),
-            place: Place {
+            place: MessageRef {
                 incarnation: 1,
                 seq: 1,
             },
         }
     }
 
-    fn begins(majority: bool) -> Event {
+    fn fault_begins(majority: bool) -> Event {
         Event::FaultBegins {
             fault: "kill".to_owned(),
             majority,
@@ -358,7 +377,7 @@ mod tests {
         }
     }
 
-    fn proved() -> Event {
+    fn fault_verified() -> Event {
         Event::FaultProved {
             proof: "seen".to_owned(),
         }
@@ -373,13 +392,17 @@ mod tests {
             .collect()
     }
 
-    fn longest_ms(history: &[Record]) -> u64 {
-        let gaps = gaps(history, 8);
-        gaps.iter().map(|gap| gap.span.ms()).max().unwrap_or(0)
+    fn longest_outage_ms(history: &[Record]) -> u64 {
+        let outages = find_outages(history, 8);
+        outages
+            .iter()
+            .map(|outage| outage.span.duration_ms())
+            .max()
+            .unwrap_or(0)
     }
 
     #[test]
-    fn only_time_in_which_somebody_waits_is_a_gap() {
+    fn outage_counts_only_time_with_pending_sends() {
         let quiet = history([
             sent("a"),
             accepted("a"),
@@ -387,73 +410,73 @@ mod tests {
             sent("b"),
             accepted("b"),
         ]);
-        assert_eq!(longest_ms(&quiet), 1000);
+        assert_eq!(longest_outage_ms(&quiet), 1000);
         let waiting = history([sent("a"), Event::Recovered, sent("b"), accepted("b")]);
-        assert_eq!(longest_ms(&waiting), 3000);
+        assert_eq!(longest_outage_ms(&waiting), 3000);
         let never = history([sent("a"), Event::Recovered, Event::Recovered]);
-        assert_eq!(longest_ms(&never), 2000);
+        assert_eq!(longest_outage_ms(&never), 2000);
     }
 
     #[test]
-    fn time_without_a_majority_is_left_out() {
+    fn outage_excludes_time_without_majority() {
         let all = |majority| {
             history([
                 sent("a"),
-                begins(majority),
-                proved(),
+                fault_begins(majority),
+                fault_verified(),
                 Event::FaultEnds,
                 Event::Recovered,
                 accepted("a"),
             ])
         };
-        assert_eq!(longest_ms(&all(true)), 5000);
-        assert_eq!(longest_ms(&all(false)), 1000);
+        assert_eq!(longest_outage_ms(&all(true)), 5000);
+        assert_eq!(longest_outage_ms(&all(false)), 1000);
     }
 
     /// An answer to a message from before the kill may come from the old leader, so it does not count.
     #[test]
-    fn a_dead_leaders_shards_serve_again_with_a_message_sent_after_it() {
+    fn failover_ends_with_message_sent_after_kill() {
         let shards = vec![shard_of(BOB, SHARDS)];
         let history = history([
             sent("a"),
-            begins(true),
+            fault_begins(true),
             Event::LeaderDies { shards },
             accepted("a"),
             sent("b"),
             accepted("b"),
             Event::Recovered,
         ]);
-        assert_eq!(rows(&history, &[])[0].served_again_ms, Some(3000));
+        assert_eq!(per_fault(&history, &[])[0].served_again_ms, Some(3000));
     }
 
     #[test]
-    fn only_messages_accepted_before_a_fault_without_a_majority_count_for_it() {
+    fn majority_loss_counts_only_messages_accepted_before_it() {
         let history = history([
             sent("a"),
             accepted("a"),
             Event::Recovered,
             sent("b"),
             accepted("b"),
-            begins(false),
-            proved(),
+            fault_begins(false),
+            fault_verified(),
             sent("c"),
             accepted("c"),
         ]);
-        assert_eq!(rows(&history, &[])[0].accepted, 1);
+        assert_eq!(per_fault(&history, &[])[0].accepted, 1);
     }
 
     #[test]
-    fn a_fault_that_mends_itself_lasts_until_the_recovery() {
-        let damage = Event::FaultBegins {
+    fn self_healing_fault_lasts_until_recovery() {
+        let corruption = Event::FaultBegins {
             fault: "corruption".to_owned(),
             majority: true,
             mends_itself: true,
         };
         let history = history([
-            damage,
+            corruption,
             sent("a"),
             accepted("a"),
-            proved(),
+            fault_verified(),
             Event::FaultEnds,
             sent("b"),
             accepted("b"),
@@ -461,17 +484,17 @@ mod tests {
             sent("c"),
             accepted("c"),
         ]);
-        let row = &rows(&history, &[])[0];
-        assert_eq!((row.accepted, row.recovery_ms), (2, 7000));
+        let stats = &per_fault(&history, &[])[0];
+        assert_eq!((stats.accepted, stats.recovery_ms), (2, 7000));
     }
 
     #[test]
-    fn only_what_came_while_a_fault_lasted_counts_as_life() {
+    fn liveness_counts_only_traffic_during_fault() {
         let history = history([
             sent("a"),
-            begins(true),
+            fault_begins(true),
             accepted("a"),
-            proved(),
+            fault_verified(),
             sent("b"),
             accepted("b"),
             Event::FaultEnds,
@@ -479,10 +502,16 @@ mod tests {
             accepted("c"),
             Event::Recovered,
         ]);
-        let rows = rows(&history, &gaps(&history, 8));
-        assert_eq!(rows.len(), 1);
-        assert_eq!((rows[0].accepted, rows[0].recovery_ms), (1, 3000));
-        assert_eq!((rows[0].whole.ms(), rows[0].lasted.ms()), (8000, 3000));
-        assert_eq!(rows[0].longest_unavailable_ms, 2000);
+        let all_stats = per_fault(&history, &find_outages(&history, 8));
+        assert_eq!(all_stats.len(), 1);
+        assert_eq!((all_stats[0].accepted, all_stats[0].recovery_ms), (1, 3000));
+        assert_eq!(
+            (
+                all_stats[0].whole.duration_ms(),
+                all_stats[0].lasted.duration_ms()
+            ),
+            (8000, 3000)
+        );
+        assert_eq!(all_stats[0].longest_unavailable_ms, 2000);
     }
 }

@@ -11,14 +11,14 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use super::Verdict;
-use super::catalog::{KINDS, Kind};
-use super::requirements::Needs;
+use super::catalog::{FAULTS, FaultSpec};
+use super::requirements::Requirements;
 use super::scenario::Scenario;
 
 /// Minimum of messages accepted under each fault.
 const ACCEPTED_MIN: u64 = 10_000;
 /// The same for all runs together.
-const TOTAL_MIN: u64 = 1_000_000;
+const TOTAL_ACCEPTED_MIN: u64 = 1_000_000;
 /// Minimum number of runs for faults that measure unavailability.
 const RUNS_MIN: &[(&str, usize)] = &[
     ("kill-leader", 200),
@@ -53,12 +53,12 @@ pub struct Run {
     /// Other failures.
     pub failures: Vec<String>,
     /// Its faults.
-    pub faults: Vec<Struck>,
+    pub faults: Vec<FaultRecord>,
 }
 
 /// One fault of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Struck {
+pub struct FaultRecord {
     /// Name of the fault.
     pub fault: String,
     /// Messages accepted while it lasted.
@@ -75,7 +75,7 @@ pub struct Struck {
 impl Run {
     /// The part of a verdict that is stored.
     #[must_use]
-    pub fn of(verdict: &Verdict, commit: &str, rate: f64) -> Self {
+    pub fn from_verdict(verdict: &Verdict, commit: &str, rate: f64) -> Self {
         Self {
             commit: commit.to_owned(),
             seed: verdict.seed,
@@ -89,12 +89,12 @@ impl Run {
             faults: verdict
                 .faults
                 .iter()
-                .map(|row| Struck {
-                    fault: row.fault.clone(),
-                    accepted: row.accepted,
-                    unavailable_ms: row.longest_unavailable_ms,
-                    recovery_ms: row.recovery_ms,
-                    served_again_ms: row.served_again_ms,
+                .map(|stats| FaultRecord {
+                    fault: stats.fault.clone(),
+                    accepted: stats.accepted,
+                    unavailable_ms: stats.longest_unavailable_ms,
+                    recovery_ms: stats.recovery_ms,
+                    served_again_ms: stats.served_again_ms,
                 })
                 .collect(),
         }
@@ -125,122 +125,135 @@ pub fn read(file: &Path) -> Result<Vec<Run>> {
 ///
 /// # Errors
 /// When the file cannot be written.
-pub fn add(file: &Path, run: &Run) -> Result<()> {
-    let mut open = File::options().create(true).append(true).open(file)?;
+pub fn append(file: &Path, run: &Run) -> Result<()> {
+    let mut handle = File::options().create(true).append(true).open(file)?;
     let mut line = serde_json::to_vec(run)?;
     line.push(b'\n');
-    Ok(open.write_all(&line)?)
+    Ok(handle.write_all(&line)?)
 }
 
 /// The next run: the faults with the fewest accepted messages that are possible here and that can share a cluster. `None`
 /// when the matrix is complete.
 #[must_use]
-pub fn next(runs: &[Run], is_root: bool) -> Option<Scenario> {
-    let sums = sums(runs);
+pub fn next_scenario(runs: &[Run], is_root: bool) -> Option<Scenario> {
+    let totals = totals_by_fault(runs);
     let passed = runs.iter().filter(|run| run.passed());
     let total: u64 = passed.map(|run| run.accepted).sum();
     // Faults that change the nodes need a cluster of their own, and an order.
-    let possible = |kind: &&Kind| !kind.needs.grows && (is_root || !kind.needs.root);
-    let lacks = |kind: &&Kind| {
-        let sum = sums.get(kind.name).copied().unwrap_or_default();
-        sum.accepted < ACCEPTED_MIN || sum.runs < runs_min(kind)
+    let is_runnable =
+        |spec: &&FaultSpec| !spec.requirements.membership && (is_root || !spec.requirements.root);
+    let is_incomplete = |spec: &&FaultSpec| {
+        let current = totals.get(spec.name).copied().unwrap_or_default();
+        current.accepted < ACCEPTED_MIN || current.runs < runs_min(spec)
     };
-    let mut open: Vec<&Kind> = KINDS.iter().filter(possible).filter(lacks).collect();
-    if open.is_empty() && total < TOTAL_MIN {
-        open = KINDS.iter().filter(possible).collect();
+    let mut candidates: Vec<&FaultSpec> = FAULTS
+        .iter()
+        .filter(is_runnable)
+        .filter(is_incomplete)
+        .collect();
+    if candidates.is_empty() && total < TOTAL_ACCEPTED_MIN {
+        candidates = FAULTS.iter().filter(is_runnable).collect();
     }
-    open.sort_by_key(|kind| sums.get(kind.name).map_or(0, |sum| sum.accepted));
-    let first = *open.first()?;
-    let mates = open.iter().filter(|kind| shares(kind.needs, first.needs));
-    let mut faults: Vec<Kind> = mates.map(|kind| **kind).take(FAULTS_MAX).collect();
+    candidates.sort_by_key(|spec| totals.get(spec.name).map_or(0, |current| current.accepted));
+    let first = *candidates.first()?;
+    let compatible = candidates
+        .iter()
+        .filter(|spec| can_share_cluster(spec.requirements, first.requirements));
+    let mut faults: Vec<FaultSpec> = compatible.map(|spec| **spec).take(FAULTS_MAX).collect();
     // If only runs are missing, not messages, repeat the first fault.
     if faults
         .iter()
-        .all(|kind| sum_of(&sums, kind).accepted >= ACCEPTED_MIN)
+        .all(|spec| totals_for(&totals, spec).accepted >= ACCEPTED_MIN)
     {
         faults = vec![*first; FAULTS_MAX];
     }
     Some(Scenario {
         name: "matrix".to_owned(),
         faults,
-        signs_up: false,
+        has_sign_ups: false,
     })
 }
 
-fn shares(one: Needs, other: Needs) -> bool {
+fn can_share_cluster(one: Requirements, other: Requirements) -> bool {
     one == other
 }
 
-fn runs_min(kind: &Kind) -> usize {
-    let wanted = RUNS_MIN.iter().find(|(name, _)| *name == kind.name);
-    wanted.map_or(1, |(_, runs)| *runs)
+fn runs_min(spec: &FaultSpec) -> usize {
+    let entry = RUNS_MIN.iter().find(|(name, _)| *name == spec.name);
+    entry.map_or(1, |(_, runs)| *runs)
 }
 
 /// Totals of one fault.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sum {
+struct FaultTotals {
     runs: usize,
     accepted: u64,
 }
 
-fn sum_of(sums: &BTreeMap<&str, Sum>, kind: &Kind) -> Sum {
-    sums.get(kind.name).copied().unwrap_or_default()
+fn totals_for(totals: &BTreeMap<&str, FaultTotals>, spec: &FaultSpec) -> FaultTotals {
+    totals.get(spec.name).copied().unwrap_or_default()
 }
 
 /// Only runs that passed count.
-fn sums(runs: &[Run]) -> BTreeMap<&str, Sum> {
-    let mut sums: BTreeMap<&str, Sum> = BTreeMap::new();
-    for struck in runs
+fn totals_by_fault(runs: &[Run]) -> BTreeMap<&str, FaultTotals> {
+    let mut totals: BTreeMap<&str, FaultTotals> = BTreeMap::new();
+    for record in runs
         .iter()
         .filter(|run| run.passed())
         .flat_map(|run| &run.faults)
     {
-        let sum = sums.entry(&struck.fault).or_default();
-        sum.runs += 1;
-        sum.accepted += struck.accepted;
+        let entry = totals.entry(&record.fault).or_default();
+        entry.runs += 1;
+        entry.accepted += record.accepted;
     }
-    sums
+    totals
 }
 
 /// A row for every fault that has runs, in the order of [`KINDS`], and the runs that did not pass.
 #[must_use]
-pub fn table(runs: &[Run]) -> String {
+pub fn format_table(runs: &[Run]) -> String {
     let mut table = String::from(
         "| fault | promise | runs | accepted | lost | duplicated | reordered | unavailable ms: p50, p99, max | recovery ms: p50, max |\n\
          |---|---|---|---|---|---|---|---|---|\n",
     );
-    for kind in KINDS {
-        let of_kind = |run: &&Run| run.faults.iter().any(|struck| struck.fault == kind.name);
-        let with: Vec<&Run> = runs.iter().filter(of_kind).collect();
-        let struck: Vec<&Struck> = with
+    for spec in FAULTS {
+        let has_fault = |run: &&Run| run.faults.iter().any(|records| records.fault == spec.name);
+        let matching_runs: Vec<&Run> = runs.iter().filter(has_fault).collect();
+        let records: Vec<&FaultRecord> = matching_runs
             .iter()
             .flat_map(|run| &run.faults)
-            .filter(|struck| struck.fault == kind.name)
+            .filter(|records| records.fault == spec.name)
             .collect();
-        if struck.is_empty() {
+        if records.is_empty() {
             continue;
         }
-        let sum = |count: fn(&Run) -> usize| with.iter().map(|run| count(run)).sum::<usize>();
-        let gaps = sorted(struck.iter().map(|struck| struck.unavailable_ms));
-        let recoveries = sorted(struck.iter().map(|struck| struck.recovery_ms));
+        let sum =
+            |count: fn(&Run) -> usize| matching_runs.iter().map(|run| count(run)).sum::<usize>();
+        let outages = sorted(records.iter().map(|records| records.unavailable_ms));
+        let recoveries = sorted(records.iter().map(|records| records.recovery_ms));
         // Without a majority, no availability is promised.
-        let (unavailable, when) = if kind.fault().keeps_majority() {
-            let gaps = format!("{}, {}, {}", at(&gaps, 50), at(&gaps, 99), at(&gaps, 100));
-            (gaps, "")
+        let (unavailable, suffix) = if spec.build().keeps_majority() {
+            let outages = format!(
+                "{}, {}, {}",
+                percentile(&outages, 50),
+                percentile(&outages, 99),
+                percentile(&outages, 100)
+            );
+            (outages, "")
         } else {
             ("-".to_owned(), " before it")
         };
         table += &format!(
-            "| `{}` | {} | {} | {}{when} | {} | {} | {} | {unavailable} | {}, {} |\n",
-            kind.name,
-            kind.promise(),
-            struck.len(),
-            struck.iter().map(|struck| struck.accepted).sum::<u64>(),
+            "| `{}` | {} | {} | {}{suffix} | {} | {} | {} | {unavailable} | {}, {} |\n",
+            spec.name,
+            spec.guarantee(),
+            records.len(),
+            records.iter().map(|records| records.accepted).sum::<u64>(),
             sum(|run| run.lost),
             sum(|run| run.duplicated),
             sum(|run| run.reordered),
-            at(&recoveries, 50),
-            at(&recoveries, 100),
+            percentile(&recoveries, 50),
+            percentile(&recoveries, 100),
         );
     }
     let passed = runs.iter().filter(|run| run.passed()).count();
@@ -251,24 +264,24 @@ pub fn table(runs: &[Run]) -> String {
          cluster accepted.\n",
         runs.len()
     );
-    let struck = runs.iter().flat_map(|run| &run.faults);
-    let again = sorted(struck.filter_map(|struck| struck.served_again_ms));
-    if !again.is_empty() {
+    let records = runs.iter().flat_map(|run| &run.faults);
+    let failovers = sorted(records.filter_map(|records| records.served_again_ms));
+    if !failovers.is_empty() {
         table += &format!(
             "\nFrom the kill of a leader until all its shards had accepted a message sent after it: {} ms at p50, {} ms at p99, \
              {} ms at most, in {} kills.\n",
-            at(&again, 50),
-            at(&again, 99),
-            at(&again, 100),
-            again.len()
+            percentile(&failovers, 50),
+            percentile(&failovers, 99),
+            percentile(&failovers, 100),
+            failovers.len()
         );
     }
     for run in runs.iter().filter(|run| !run.passed()) {
-        let why = run
+        let reason = run
             .failures
             .first()
-            .map_or("violations", |why| why.as_str());
-        let why: String = why
+            .map_or("violations", |reason| reason.as_str());
+        let reason: String = reason
             .lines()
             .next()
             .unwrap_or_default()
@@ -276,7 +289,7 @@ pub fn table(runs: &[Run]) -> String {
             .take(200)
             .collect();
         table += &format!(
-            "\n- Seed {} at {} did not pass: {why}",
+            "\n- Seed {} at {} did not pass: {reason}",
             run.seed, run.commit
         );
     }
@@ -290,7 +303,7 @@ fn sorted(values: impl Iterator<Item = u64>) -> Vec<u64> {
 }
 
 /// The percentile of sorted values.
-fn at(sorted: &[u64], percent: usize) -> u64 {
+fn percentile(sorted: &[u64], percent: usize) -> u64 {
     sorted[(sorted.len() * percent).div_ceil(100).max(1) - 1]
 }
 
@@ -313,7 +326,7 @@ mod tests {
             failures: Vec::new(),
             faults: faults
                 .iter()
-                .map(|(fault, accepted)| Struck {
+                .map(|(fault, accepted)| FaultRecord {
                     fault: (*fault).to_owned(),
                     accepted: *accepted,
                     unavailable_ms: *accepted,
@@ -325,26 +338,26 @@ mod tests {
     }
 
     #[test]
-    fn the_least_tested_fault_is_next_and_failed_runs_do_not_count() {
-        let all: Vec<(&str, u64)> = KINDS.iter().map(|kind| (kind.name, 2_000_000)).collect();
+    fn picks_least_tested_fault_and_ignores_failed_runs() {
+        let all: Vec<(&str, u64)> = FAULTS.iter().map(|spec| (spec.name, 2_000_000)).collect();
         let mut runs = vec![run(&all, 0); 200];
-        assert!(next(&runs, true).is_none());
+        assert!(next_scenario(&runs, true).is_none());
         runs = vec![run(&all, 0)];
-        let again = next(&runs, true).unwrap();
+        let again = next_scenario(&runs, true).unwrap();
         assert!(
             again
                 .faults
                 .iter()
-                .all(|kind| kind.name == again.faults[0].name)
+                .all(|spec| spec.name == again.faults[0].name)
         );
         runs = vec![run(&all, 1)];
-        let names = next(&runs, true).unwrap().faults;
+        let names = next_scenario(&runs, true).unwrap().faults;
         assert!(names.len() > 1 && names[0].name != names[1].name);
     }
 
     #[test]
-    fn the_table_sums_up_the_runs_of_a_fault() {
-        let text = table(&[run(&[("kill-one", 7), ("kill-one", 9)], 0)]);
+    fn table_aggregates_runs_per_fault() {
+        let text = format_table(&[run(&[("kill-one", 7), ("kill-one", 9)], 0)]);
         assert!(
             text.contains("nothing lost | 2 | 16 | 0 | 0 | 0 | 7, 9, 9 | 1, 1 |"),
             "{text}"

@@ -21,40 +21,42 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use participants::Cast;
+use participants::Participants;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 pub use report::Verdict;
-use requirements::Needs;
+use requirements::Requirements;
 use roost_client::{Credentials, Incoming};
 use scenario::Scenario;
-use schedule::schedule;
+use schedule::run_faults;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use verdict::judge;
+use verdict::evaluate;
 
 use crate::accounts::Accounts;
 use crate::history::Event;
 use crate::hosts::Hosts;
-use crate::nemesis::bootstrap::FOUNDERS;
-use crate::nemesis::{self, Field};
-use crate::recording_client::Witness;
-use crate::sms_inbox::Phones;
-use crate::test_cluster::{Servers, Setup, TestCluster, until, within};
-use crate::workload::{Absent, Circle, Load, Newcomers, Plan, Reader};
+use crate::nemesis::bootstrap::BOOTSTRAP_NODES;
+use crate::nemesis::{self, FaultContext};
+use crate::recording_client::RecordingClient;
+use crate::sms_inbox::SmsInbox;
+use crate::test_cluster::{Servers, Setup, TestCluster, poll_until, with_timeout};
+use crate::workload::{
+    GroupWorkload, OfflineUsers, Reader, SignUpWorkload, Workload, WorkloadConfig,
+};
 
 /// Minimum of messages accepted while a fault lasts.
-pub const LIFE_ACCEPTED: u64 = 1_000;
+pub const LIVENESS_ACCEPTED_MIN: u64 = 1_000;
 /// Minimum of entries delivered while a fault lasts.
-pub const LIFE_DELIVERED: u64 = 100;
+pub const LIVENESS_DELIVERED_MIN: u64 = 100;
 /// How much longer than its hold time a fault may last for these minimums.
-const LIFE_LIMIT: Duration = Duration::from_secs(90);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(90);
 /// Limit until nodes are ready again, including the copy of a shard.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Limit until every device has every message, once the load has stopped sending.
-const DRAIN_LIMIT: Duration = Duration::from_secs(120);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// A device that looks for late copies goes offline after a silence of this length.
-const COPY_PATIENCE: Duration = Duration::from_secs(2);
+const COPY_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Message ids remembered per sending device and shard. One device needs many, because it fills a queue repeatedly.
 const SENDER_IDS: usize = 100_000_000;
@@ -63,7 +65,7 @@ const PIPELINE: usize = 48;
 /// Bound of a queue, low enough to be reached in a run.
 const QUEUE_ENTRIES: usize = 10_000;
 /// The same for long round trips, where one sender fills its share one window at a time.
-const WIDE_QUEUE_ENTRIES: usize = 4_000;
+const WAN_QUEUE_ENTRIES: usize = 4_000;
 
 /// Options of a run.
 #[derive(Clone, Debug)]
@@ -71,7 +73,7 @@ pub struct Options {
     /// The faults.
     pub scenario: Scenario,
     /// Minimum duration of the run. The faults are repeated until it is reached.
-    pub least: Duration,
+    pub min_duration: Duration,
     /// Minimum duration of each fault.
     pub hold: Duration,
     /// Seed of all random choices.
@@ -89,75 +91,85 @@ pub struct Options {
 /// # Errors
 /// When the cluster does not start, so that there is nothing to judge.
 pub async fn run(options: &Options) -> Result<Verdict> {
-    let needs = options.scenario.needs();
-    let nodes = options.nodes.unwrap_or(needs.nodes);
+    let requirements = options.scenario.requirements();
+    let nodes = options.nodes.unwrap_or(requirements.nodes);
     ensure!(
-        nodes >= needs.nodes,
+        nodes >= requirements.nodes,
         "{} needs at least {} nodes",
         options.scenario.name,
-        needs.nodes
+        requirements.nodes
     );
     let hosts = Hosts::create(nodes).await?;
     let setup = Setup::nodes(nodes).shards(SHARDS).tls();
-    let setup = setup.toml(settings(needs));
-    let replicas = if nodes < 5 || needs.grows { 3 } else { 5 };
-    let founders = if needs.grows { FOUNDERS } else { nodes };
-    let mut phones = if options.scenario.signs_up {
-        Some(Phones::start().await?)
+    let setup = setup.toml(settings(requirements));
+    let replicas = if nodes < 5 || requirements.membership {
+        3
+    } else {
+        5
+    };
+    let bootstrap_nodes = if requirements.membership {
+        BOOTSTRAP_NODES
+    } else {
+        nodes
+    };
+    let mut sms_inbox = if options.scenario.has_sign_ups {
+        Some(SmsInbox::start().await?)
     } else {
         None
     };
     let mut cluster = TestCluster::prepare(setup, |config| {
-        let config = config.replication_factor(replicas).founders(founders);
-        let config = hosts.adapt(config.ready_timeout(RECOVERY_LIMIT));
-        let phones = phones.iter_mut();
-        phones.fold(config, |config, phones| phones.adapt(config))
+        let config = config
+            .replication_factor(replicas)
+            .bootstrap_nodes(bootstrap_nodes);
+        let config = hosts.configure(config.ready_timeout(RECOVERY_TIMEOUT));
+        let sms_inbox = sms_inbox.iter_mut();
+        sms_inbox.fold(config, |config, sms_inbox| sms_inbox.configure(config))
     })?;
-    if let Some(phones) = &mut phones {
-        hosts.share(phones.port()?)?;
+    if let Some(sms_inbox) = &mut sms_inbox {
+        hosts.expose_to_nodes(sms_inbox.address()?)?;
     }
-    if needs.disks {
+    if requirements.disks {
         nemesis::disk::prepare(&cluster).await?;
     }
-    if needs.clocks {
+    if requirements.clocks {
         (1..=nodes).try_for_each(|k| nemesis::clock::prepare(&mut cluster, k))?;
     }
-    if needs.few_files {
+    if requirements.low_file_limit {
         (1..=nodes).for_each(|k| nemesis::connection_flood::prepare(&mut cluster, k));
     }
-    if needs.syncs {
+    if requirements.slow_syncs {
         nemesis::slow_sync::prepare(&mut cluster)?;
     }
-    hosts.open(&cluster.local)?;
-    if needs.grows {
+    hosts.expose_admin_ports(&cluster.local)?;
+    if requirements.membership {
         nemesis::membership::prepare(&mut cluster, nodes);
-        let mut chance = StdRng::seed_from_u64(options.seed);
-        nemesis::bootstrap::race(&mut cluster, &mut chance).await?;
+        let mut rng = StdRng::seed_from_u64(options.seed);
+        nemesis::bootstrap::race(&mut cluster, &mut rng).await?;
     } else {
         cluster.local.start_all()?;
     }
-    for k in 1..=founders {
+    for k in 1..=bootstrap_nodes {
         cluster.local.node_mut(k).wait_ready().await?;
     }
-    let cast = participants::cast(&cluster, nodes, options.seed).await?;
-    let mut field = Field {
+    let participants = participants::add_participants(&cluster, nodes, options.seed).await?;
+    let mut ctx = FaultContext {
         cluster,
         hosts,
-        chance: StdRng::seed_from_u64(options.seed),
-        users: cast.users(),
-        struck: Vec::new(),
-        bad_disk: None,
-        members: (1..=founders).collect(),
+        rng: StdRng::seed_from_u64(options.seed),
+        users: participants.users(),
+        faulted: Vec::new(),
+        bad_disk_node: None,
+        members: (1..=bootstrap_nodes).collect(),
         replicas: replicas as usize,
     };
-    let failure = perform(options, &mut field, &cast, phones.as_ref());
+    let failure = run_workloads(options, &mut ctx, &participants, sms_inbox.as_ref());
     let failure = failure.await.err();
-    judge(options, field, failure).await
+    evaluate(options, ctx, failure).await
 }
 
-fn queue_entries(needs: Needs) -> usize {
-    if needs.wide {
-        WIDE_QUEUE_ENTRIES
+fn queue_entries(requirements: Requirements) -> usize {
+    if requirements.wan {
+        WAN_QUEUE_ENTRIES
     } else {
         QUEUE_ENTRIES
     }
@@ -165,187 +177,207 @@ fn queue_entries(needs: Needs) -> usize {
 
 /// Settings that differ from the defaults: a low bound of queues; frequent comparisons of replicas; longer Raft times for a wide network; and for
 /// `needs.short` logs that are purged after 20 s, and tables that are rewritten every 10 s.
-fn settings(needs: Needs) -> String {
+fn settings(requirements: Requirements) -> String {
     let mut toml = format!(
-        "[queue]\nentries_max = {}\nsender_ids_max = {SENDER_IDS}\n[raft]\ncompare_ms = 20000\n",
-        queue_entries(needs)
+        "[queue]\nentries_max = {}\nsender_ids_max = {SENDER_IDS}\n[raft]\nconsistency_check_interval_ms = 20000\n",
+        queue_entries(requirements)
     );
-    if needs.wide {
+    if requirements.wan {
         toml += "election_timeout_ms = 1500\n";
     }
-    if needs.short {
-        toml += "[storage]\nreclaim_ms = 60000\n";
-    } else if needs.grows {
+    if requirements.fast_compaction {
+        toml += "[storage]\npurge_deadline_ms = 60000\n";
+    } else if requirements.membership {
         // Nodes look every ten seconds where the files of users belong, and one that leaves waits for that.
-        toml += "[storage]\nreclaim_ms = 600000\n";
+        toml += "[storage]\npurge_deadline_ms = 600000\n";
     }
-    if needs.grows {
+    if requirements.membership {
         toml += nemesis::membership::SETTINGS;
     }
     toml
 }
 
 /// Messages without end, until the load is stopped.
-fn plan(options: &Options) -> Plan {
+fn workload_config(options: &Options) -> WorkloadConfig {
     let rounds = options.scenario.faults.len() as u32;
-    let each = options.hold + LIFE_LIMIT + RECOVERY_LIMIT;
-    Plan {
+    let per_fault = options.hold + LIVENESS_TIMEOUT + RECOVERY_TIMEOUT;
+    WorkloadConfig {
         seed: options.seed,
         messages: usize::MAX,
         pipeline: PIPELINE,
         clients: usize::MAX,
-        limit: options.least + each * rounds + DRAIN_LIMIT,
+        timeout: options.min_duration + per_fault * rounds + DRAIN_TIMEOUT,
     }
 }
 
-async fn perform(
+async fn run_workloads(
     options: &Options,
-    field: &mut Field,
-    cast: &Cast,
-    phones: Option<&Phones>,
+    ctx: &mut FaultContext,
+    participants: &Participants,
+    sms_inbox: Option<&SmsInbox>,
 ) -> Result<()> {
-    let Cast {
-        talkers,
-        friends,
-        pictures,
+    let Participants {
+        xmpp_pair,
+        group_members,
+        media,
         sdk,
         ..
-    } = cast;
-    let history = field.cluster.history.clone();
-    let servers = field.cluster.servers();
-    let plan = plan(options);
-    let limit = plan.limit;
-    let entries_max = queue_entries(options.scenario.needs());
+    } = participants;
+    let history = ctx.cluster.history.clone();
+    let servers = ctx.cluster.servers();
+    let config = workload_config(options);
+    let time_limit = config.timeout;
+    let entries_max = queue_entries(options.scenario.requirements());
     history.record(Event::QueueBound {
         entries: entries_max as u64,
     });
-    let load = Load::start(&history, &servers, &cast.people, plan, options.rate);
-    let absent = Absent {
+    let workload = Workload::start(
+        &history,
+        &servers,
+        &participants.devices,
+        config,
+        options.rate,
+    );
+    let offline_users = OfflineUsers {
         history: &history,
         servers: &servers,
-        writer: &cast.writer,
-        forgetful: &cast.forgetful,
-        hoarder: &cast.hoarder,
+        writer: &participants.writer,
+        expiring_user: &participants.expiring_user,
+        full_queue_user: &participants.full_queue_user,
         entries_max,
-        limit,
+        timeout: time_limit,
     };
     let reader = Reader {
         history: &history,
         servers: &servers,
-        writer: &cast.writer,
-        reader: &cast.reader,
-        limit,
+        writer: &participants.writer,
+        reader: &participants.reader,
+        timeout: time_limit,
     };
-    let circle = Circle {
+    let group = GroupWorkload {
         servers: &servers,
-        owner: &friends.owner,
-        group: &friends.group,
-        writers: &friends.writers,
-        guest: &friends.guest,
+        owner: &group_members.owner,
+        group: &group_members.group,
+        writers: &group_members.writers,
+        guest: &group_members.guest,
         seed: options.seed,
     };
-    let newcomers = phones.map(|phones| newcomers(field, &servers, phones));
-    let newcomers = newcomers.transpose()?;
-    let (over, is_over) = watch::channel(false);
+    let sign_up = sms_inbox.map(|sms_inbox| sign_up_workload(ctx, &servers, sms_inbox));
+    let sign_up = sign_up.transpose()?;
+    let (stop_tx, stop_rx) = watch::channel(false);
     let faults = async {
-        let done = schedule(options, field, &load).await;
-        over.send_replace(true);
-        done
+        let result = run_faults(options, ctx, &workload).await;
+        stop_tx.send_replace(true);
+        result
     };
     let sign_ups = async {
-        match &newcomers {
-            Some(newcomers) => newcomers.play(is_over.clone()).await,
+        match &sign_up {
+            Some(sign_up) => sign_up.run(stop_rx.clone()).await,
             None => Ok(()),
         }
     };
-    let done = futures::try_join!(
-        absent.play(is_over.clone()),
-        reader.play(is_over.clone()),
-        async { talkers.play(is_over.clone()).await.context("XMPP") },
-        async { circle.play(is_over.clone()).await.context("the group") },
+    let result = futures::try_join!(
+        offline_users.run(stop_rx.clone()),
+        reader.run(stop_rx.clone()),
+        async { xmpp_pair.run(stop_rx.clone()).await.context("XMPP") },
+        async { group.run(stop_rx.clone()).await.context("the group") },
         async {
-            pictures
-                .play(&servers, is_over.clone())
+            media
+                .run(&servers, stop_rx.clone())
                 .await
                 .context("the files")
         },
-        async { sdk.play(is_over.clone()).await.context("the SDK") },
+        async { sdk.run(stop_rx.clone()).await.context("the SDK") },
         sign_ups,
         faults
     );
-    if load.has_failed() {
-        load.finish(DRAIN_LIMIT).await.context("the load failed")?;
+    if workload.has_failed() {
+        workload
+            .finish(DRAIN_TIMEOUT)
+            .await
+            .context("the load failed")?;
         bail!("the load ended too early");
     }
-    let (_, _, by_xmpp, in_group, files, with_sdk, ..) = done?;
-    say(&format!(
-        "{by_xmpp} messages arrived over XMPP, {in_group} in a group, and {files} with files"
+    let (_, _, xmpp_messages, group_messages, files, sdk_stats, ..) = result?;
+    log_progress(&format!(
+        "{xmpp_messages} messages arrived over XMPP, {group_messages} in a group, and {files} with files"
     ));
-    say(&with_sdk.to_string());
-    say("the load has stopped sending; waiting until every device has every message");
+    log_progress(&sdk_stats.to_string());
+    log_progress("the load has stopped sending; waiting until every device has every message");
     // A client that waits in vain fails at the limit. The history then shows what is lost.
-    let finish = load.finish(DRAIN_LIMIT);
-    let totals = within(DRAIN_LIMIT * 2, "the end of the load", finish).await??;
-    say(&format!(
+    let finish = workload.finish(DRAIN_TIMEOUT);
+    let totals = with_timeout(DRAIN_TIMEOUT * 2, "the end of the load", finish).await??;
+    log_progress(&format!(
         "{} messages accepted, {} entries received",
         totals.accepted, totals.received
     ));
-    drain(field, &servers, cast).await
+    drain(ctx, &servers, participants).await
 }
 
-fn newcomers<'a>(field: &Field, servers: &'a Servers, phones: &'a Phones) -> Result<Newcomers<'a>> {
-    let networks = field.hosts.networks().into_iter();
-    let callers = networks.map(|address| Accounts::new(servers, address));
-    Ok(Newcomers {
-        phones,
+fn sign_up_workload<'a>(
+    ctx: &FaultContext,
+    servers: &'a Servers,
+    sms_inbox: &'a SmsInbox,
+) -> Result<SignUpWorkload<'a>> {
+    let networks = ctx.hosts.network_addresses().into_iter();
+    let clients = networks.map(|address| Accounts::new(servers, address));
+    Ok(SignUpWorkload {
+        sms_inbox,
         servers,
-        callers: callers.collect::<Result<_>>()?,
-        numbers: AtomicU32::new(0),
+        clients: clients.collect::<Result<_>>()?,
+        next_number: AtomicU32::new(0),
     })
 }
 
 /// Waits until every queue is empty. A copy of a message that a user's other device has sent may arrive after this device went
 /// offline, so the devices of the load go online again for such copies.
-async fn drain(field: &Field, servers: &Servers, cast: &Cast) -> Result<()> {
-    let odd = [&cast.hoarder, &cast.forgetful, &cast.reader].map(std::slice::from_ref);
-    let people = cast.people.chunk_by(|one, next| one.user == next.user);
-    for devices in people.chain(odd) {
+async fn drain(ctx: &FaultContext, servers: &Servers, participants: &Participants) -> Result<()> {
+    let special_users = [
+        &participants.full_queue_user,
+        &participants.expiring_user,
+        &participants.reader,
+    ]
+    .map(std::slice::from_ref);
+    let users = participants
+        .devices
+        .chunk_by(|one, next| one.user == next.user);
+    for devices in users.chain(special_users) {
         let user = &devices[0].user;
-        let what = format!("the queue of {user} is empty");
+        let description = format!("the queue of {user} is empty");
         let is_empty = async || {
-            if field.cluster.queued_entries(user).await? == 0 {
+            if ctx.cluster.queued_entries(user).await? == 0 {
                 return Ok(Some(()));
             }
             if devices.len() > 1 {
                 for device in devices {
-                    take_copies(field, servers, device).await?;
+                    drain_copies(ctx, servers, device).await?;
                 }
             }
             Ok(None)
         };
-        until(DRAIN_LIMIT, &what, is_empty).await?;
+        poll_until(DRAIN_TIMEOUT, &description, is_empty).await?;
     }
     Ok(())
 }
 
 /// Receives and acknowledges what has arrived for a device that has every message.
-async fn take_copies(field: &Field, servers: &Servers, device: &Credentials) -> Result<()> {
-    let witness = Witness::listen(&field.cluster.history, servers.options(device), None)?;
+async fn drain_copies(ctx: &FaultContext, servers: &Servers, device: &Credentials) -> Result<()> {
+    let client = RecordingClient::listen(&ctx.cluster.history, servers.options(device), None)?;
     let mut last = None;
-    while let Ok(Some(incoming)) = timeout(COPY_PATIENCE, witness.next()).await {
+    while let Ok(Some(incoming)) = timeout(COPY_IDLE_TIMEOUT, client.next()).await {
         if matches!(incoming, Incoming::Delivery(_)) {
             bail!("{} got a message again: {incoming:?}", device.user);
         }
         last = Some(incoming.cursor());
     }
     if let Some(cursor) = last {
-        say(&format!("copies arrived late for {}", device.user));
-        witness.ack(cursor, DRAIN_LIMIT).await?;
+        log_progress(&format!("copies arrived late for {}", device.user));
+        client.ack(cursor, DRAIN_TIMEOUT).await?;
     }
-    witness.close().await;
+    client.close().await;
     Ok(())
 }
 
-fn say(text: &str) {
+fn log_progress(text: &str) {
     eprintln!("{text}");
 }

@@ -4,29 +4,29 @@ use anyhow::{Context as _, Result, bail};
 use roost_client::{AccountClient, Accounts, Credentials, Trust};
 
 use crate::test_cluster::TestCluster;
-use crate::workload::{Photographer, Pictures, Sdk, Talkers};
+use crate::workload::{MediaUser, MediaWorkload, SdkWorkload, XmppPair};
 use crate::xmpp::Account;
 
 /// Users of the load.
 const USERS: u32 = 10;
 
 /// The users of the load, and those with a part of their own.
-pub(super) struct Cast {
-    pub(super) people: Vec<Credentials>,
+pub(super) struct Participants {
+    pub(super) devices: Vec<Credentials>,
     pub(super) writer: Credentials,
-    pub(super) forgetful: Credentials,
-    pub(super) hoarder: Credentials,
+    pub(super) expiring_user: Credentials,
+    pub(super) full_queue_user: Credentials,
     pub(super) reader: Credentials,
-    pub(super) talkers: Talkers,
-    pub(super) friends: Friends,
-    pub(super) pictures: Pictures,
-    pub(super) sdk: Sdk,
+    pub(super) xmpp_pair: XmppPair,
+    pub(super) group_members: GroupMembers,
+    pub(super) media: MediaWorkload,
+    pub(super) sdk: SdkWorkload,
 }
 
-impl Cast {
+impl Participants {
     /// The users of the load.
     pub(super) fn users(&self) -> Vec<String> {
-        let users = self.people.iter().map(|device| device.user.clone());
+        let users = self.devices.iter().map(|device| device.user.clone());
         let mut users: Vec<String> = users.collect();
         users.dedup();
         users
@@ -34,85 +34,89 @@ impl Cast {
 }
 
 /// Adds these users to the cluster.
-pub(super) async fn cast(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<Cast> {
-    let mut people = Vec::new();
+pub(super) async fn add_participants(
+    cluster: &TestCluster,
+    nodes: u16,
+    seed: u64,
+) -> Result<Participants> {
+    let mut devices = Vec::new();
     for number in 0..USERS {
         let user = format!("+1555{number:04}");
-        people.push(cluster.add_device(&user, "phone").await?);
+        devices.push(cluster.add_device(&user, "phone").await?);
         if number % 3 == 0 {
-            people.push(cluster.add_device(&user, "laptop").await?);
+            devices.push(cluster.add_device(&user, "laptop").await?);
         }
     }
-    Ok(Cast {
-        people,
+    Ok(Participants {
+        devices,
         writer: cluster.add_device("+15559001", "phone").await?,
-        forgetful: cluster.add_device("+15559002", "phone").await?,
-        hoarder: cluster.add_device("+15559003", "phone").await?,
+        expiring_user: cluster.add_device("+15559002", "phone").await?,
+        full_queue_user: cluster.add_device("+15559003", "phone").await?,
         reader: cluster.add_device("+15559004", "phone").await?,
-        talkers: talkers(cluster, nodes, seed).await?,
-        friends: friends(cluster).await?,
-        pictures: pictures(cluster, seed).await?,
-        sdk: Sdk::add(cluster, seed).await?,
+        xmpp_pair: add_xmpp_pair(cluster, nodes, seed).await?,
+        group_members: add_group(cluster).await?,
+        media: add_media_users(cluster, seed).await?,
+        sdk: SdkWorkload::add(cluster, seed).await?,
     })
 }
 
 /// A group, its owner's account, its members, and somebody who will come and go.
-pub(super) struct Friends {
+pub(super) struct GroupMembers {
     pub(super) group: String,
     pub(super) owner: AccountClient,
     pub(super) writers: Vec<Credentials>,
     pub(super) guest: Credentials,
 }
 
-async fn friends(cluster: &TestCluster) -> Result<Friends> {
-    let mut people = Vec::new();
+async fn add_group(cluster: &TestCluster) -> Result<GroupMembers> {
+    let mut devices = Vec::new();
     for number in 1..=4 {
         let user = format!("+1555920{number}");
-        people.push(cluster.add_device(&user, "phone").await?);
+        devices.push(cluster.add_device(&user, "phone").await?);
     }
-    let guest = people.pop().context("four people")?;
+    let guest = devices.pop().context("four people")?;
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let owner = accounts.login(&people[0])?;
-    let members = people.iter().map(|person| person.user.clone()).collect();
+    let owner = accounts.login(&devices[0])?;
+    let members = devices.iter().map(|device| device.user.clone()).collect();
     let group = owner.create_group("Friends", members).await?.group;
-    Ok(Friends {
+    Ok(GroupMembers {
         group,
         owner,
-        writers: people,
+        writers: devices,
         guest,
     })
 }
 
 /// Two users who send files.
-async fn pictures(cluster: &TestCluster, seed: u64) -> Result<Pictures> {
+async fn add_media_users(cluster: &TestCluster, seed: u64) -> Result<MediaWorkload> {
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let person = async |user| {
+    let add_user = async |user| {
         let device = cluster.add_device(user, "phone").await?;
         let account = accounts.login(&device)?;
-        anyhow::Ok(Photographer { device, account })
+        anyhow::Ok(MediaUser { device, account })
     };
-    Ok(Pictures {
-        sender: person("+15559301").await?,
-        receiver: person("+15559302").await?,
+    Ok(MediaWorkload {
+        sender: add_user("+15559301").await?,
+        receiver: add_user("+15559302").await?,
         seed,
     })
 }
 
 /// Two users who have only a device with a password.
-async fn talkers(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<Talkers> {
+async fn add_xmpp_pair(cluster: &TestCluster, nodes: u16, seed: u64) -> Result<XmppPair> {
     let Trust::File(certificate) = cluster.trust() else {
         bail!("the nodes have no certificate");
     };
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let mut people = Vec::new();
+    let mut xmpp_accounts = Vec::new();
     for user in ["+15559101", "+15559102"] {
         let phone = cluster.add_device(user, "phone").await?;
-        people.push(Account::add(&accounts, &phone).await?);
+        xmpp_accounts.push(Account::add(&accounts, &phone).await?);
         accounts.login(&phone)?.remove_device("phone").await?;
     }
-    let [sender, receiver] = people.try_into().ok().context("two people")?;
+    let [sender, receiver] = xmpp_accounts.try_into().ok().context("two people")?;
     let nodes = (1..=nodes).map(|k| cluster.local.node(k).xmpps_address());
-    Ok(Talkers {
+    Ok(XmppPair {
         nodes: nodes.collect(),
         certificate,
         sender,

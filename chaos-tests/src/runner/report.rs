@@ -8,22 +8,22 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use serde::Serialize;
 
-use super::fault_stats::{Gap, Row, Sum};
-use super::time_series::{Second, seconds};
+use super::fault_stats::{FaultStats, FaultSummary, Outage};
+use super::time_series::{Sample, per_second};
 use super::{Options, fault_stats};
-use crate::checker::{About, Violation};
-use crate::history::{ClientRun, Device, Event, Record};
+use crate::checker::{Subject, Violation};
+use crate::history::{ClientId, Device, Event, Record};
 
 /// Violations on the page, and events shown around each.
-const SHOWN: usize = 20;
-const AROUND: usize = 30;
+const VIOLATIONS_SHOWN: usize = 20;
+const CONTEXT_EVENTS: usize = 30;
 /// How far from a violation's place other places are shown.
-const NEAR: u64 = 3;
+const CONTEXT_SEQS: u64 = 3;
 /// Number of gaps in service that are listed.
-const WINDOWS: usize = 10;
+const OUTAGES_SHOWN: usize = 10;
 /// Size of the charts.
-const WIDTH: f64 = 1000.0;
-const HEIGHT: f64 = 180.0;
+const CHART_WIDTH: f64 = 1000.0;
+const CHART_HEIGHT: f64 = 180.0;
 
 /// The result of a run.
 #[derive(Clone, Debug, Serialize)]
@@ -47,19 +47,19 @@ pub struct Verdict {
     /// Other failures: too little traffic, no recovery, a fault without effect.
     pub failures: Vec<String>,
     /// The longest such times, longest first.
-    pub windows: Vec<Window>,
+    pub windows: Vec<OutageWindow>,
     /// Totals of each fault.
-    pub sums: Vec<Sum>,
+    pub sums: Vec<FaultSummary>,
     /// Every run of every fault.
     #[serde(skip)]
-    pub faults: Vec<Row>,
+    pub faults: Vec<FaultStats>,
     #[serde(skip)]
     violations: Vec<Violation>,
 }
 
 /// A time in which a shard with a majority did not answer a waiting client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Window {
+pub struct OutageWindow {
     /// The shard.
     pub shard: u32,
     /// Its start, since the start of the history.
@@ -69,18 +69,18 @@ pub struct Window {
 }
 
 /// The longest windows.
-fn windows(gaps: &[Gap]) -> Vec<Window> {
-    let mut windows: Vec<Window> = gaps
+fn longest_outages(outages: &[Outage]) -> Vec<OutageWindow> {
+    let mut windows: Vec<OutageWindow> = outages
         .iter()
-        .map(|gap| Window {
-            shard: gap.shard,
-            at_ms: gap.span.from_us / 1000,
-            ms: gap.span.ms(),
+        .map(|outage| OutageWindow {
+            shard: outage.shard,
+            at_ms: outage.span.from_us / 1000,
+            ms: outage.span.duration_ms(),
         })
         .filter(|window| window.ms > 0)
         .collect();
     windows.sort_by_key(|window| std::cmp::Reverse(window.ms));
-    windows.truncate(WINDOWS);
+    windows.truncate(OUTAGES_SHOWN);
     windows
 }
 
@@ -89,18 +89,18 @@ impl Verdict {
         options: &Options,
         history: &[Record],
         violations: Vec<Violation>,
-        faults: Vec<Row>,
-        gaps: &[Gap],
+        faults: Vec<FaultStats>,
+        outages: &[Outage],
         failures: Vec<String>,
     ) -> Self {
         let count =
-            |wanted: fn(&Violation) -> bool| violations.iter().filter(|v| wanted(v)).count();
+            |predicate: fn(&Violation) -> bool| violations.iter().filter(|v| predicate(v)).count();
         let lost = count(|v| {
             matches!(
                 v,
                 Violation::Lost { .. }
                     | Violation::RemovedEarly { .. }
-                    | Violation::PlaceReused { .. }
+                    | Violation::SeqReused { .. }
             )
         });
         let duplicated = count(|v| matches!(v, Violation::Duplicated { .. }));
@@ -129,10 +129,14 @@ impl Verdict {
             duplicated,
             reordered,
             other_violations: violations.len() - lost - duplicated - reordered,
-            longest_unavailable_ms: gaps.iter().map(|gap| gap.span.ms()).max().unwrap_or(0),
+            longest_unavailable_ms: outages
+                .iter()
+                .map(|outage| outage.span.duration_ms())
+                .max()
+                .unwrap_or(0),
             failures,
-            windows: windows(gaps),
-            sums: fault_stats::sums(&faults),
+            windows: longest_outages(outages),
+            sums: fault_stats::summarize(&faults),
             faults,
             violations,
         }
@@ -146,8 +150,12 @@ impl Verdict {
 
     /// Failures and violations as text.
     #[must_use]
-    pub fn troubles(&self) -> Vec<String> {
-        let violations = self.violations.iter().take(SHOWN).map(ToString::to_string);
+    pub fn failure_reasons(&self) -> Vec<String> {
+        let violations = self
+            .violations
+            .iter()
+            .take(VIOLATIONS_SHOWN)
+            .map(ToString::to_string);
         self.failures.iter().cloned().chain(violations).collect()
     }
 
@@ -155,7 +163,7 @@ impl Verdict {
     ///
     /// # Errors
     /// Never: the verdict is plain data.
-    pub fn json(&self) -> Result<String> {
+    pub fn to_json(&self) -> Result<String> {
         serde_json::to_string(self).context("cannot write the verdict as JSON")
     }
 }
@@ -167,12 +175,12 @@ pub(super) fn write(
     history: &[Record],
     verdict: &Verdict,
 ) -> Result<()> {
-    fs::write(directory.join("verdict.json"), verdict.json()?)?;
-    let page = page(options, history, verdict)?;
+    fs::write(directory.join("verdict.json"), verdict.to_json()?)?;
+    let page = render_page(options, history, verdict)?;
     fs::write(directory.join("report.html"), page).context("cannot write the report")
 }
 
-fn page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<String> {
+fn render_page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<String> {
     let mut page = String::from(
         "<!doctype html><meta charset=utf-8><title>Chaos</title>\
          <style>body{font:14px sans-serif;max-width:1020px;margin:2em auto}\
@@ -180,8 +188,8 @@ fn page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<Stri
          td:first-child,th:first-child,td:last-child{text-align:left}pre{background:#f6f6f6;overflow:auto}</style>",
     );
     let (title, passed) = (&options.scenario.name, verdict.passed());
-    let word = if passed { "passed" } else { "FAILED" };
-    write!(page, "<h1>{title}, seed {}: {word}</h1>", options.seed)?;
+    let outcome = if passed { "passed" } else { "FAILED" };
+    write!(page, "<h1>{title}, seed {}: {outcome}</h1>", options.seed)?;
     write!(
         page,
         "<p>{} accepted, {} lost, {} duplicated, {} reordered, {} other violations; longest unavailable {} ms.</p>",
@@ -193,9 +201,9 @@ fn page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<Stri
         verdict.longest_unavailable_ms
     )?;
     for failure in &verdict.failures {
-        write!(page, "<p><b>{}</b></p>", escaped(failure))?;
+        write!(page, "<p><b>{}</b></p>", escape_html(failure))?;
     }
-    let seconds = seconds(history);
+    let seconds = per_second(history);
     page += "<h2>Accepted (blue) and delivered (green) per second; faults shaded</h2>";
     let rates = [
         (
@@ -204,20 +212,20 @@ fn page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<Stri
         ),
         ("#393", seconds.iter().map(|s| s.delivered).collect()),
     ];
-    page += &picture(&rates, &verdict.faults, seconds.len());
+    page += &render_chart(&rates, &verdict.faults, seconds.len());
     page += "<h2>From send to accepted, ms: median (blue), maximum (red)</h2>";
-    let waits = [
+    let latencies = [
         (
             "#c33",
             seconds
                 .iter()
-                .map(|s: &Second| s.worst_ms)
+                .map(|s: &Sample| s.max_ms)
                 .collect::<Vec<_>>(),
         ),
         ("#36c", seconds.iter().map(|s| s.median_ms).collect()),
     ];
-    page += &picture(&waits, &verdict.faults, seconds.len());
-    faults(&mut page, verdict)?;
+    page += &render_chart(&latencies, &verdict.faults, seconds.len());
+    render_faults(&mut page, verdict)?;
     page += "<h2>Longest times without an answer from a shard with a majority</h2><table><tr><th>shard<th>at s<th>ms</tr>";
     for window in &verdict.windows {
         let at = window.at_ms as f64 / 1000.0;
@@ -228,28 +236,36 @@ fn page(options: &Options, history: &[Record], verdict: &Verdict) -> Result<Stri
         )?;
     }
     page += "</table><h2>Violations, and the events around them</h2>";
-    for violation in verdict.violations.iter().take(SHOWN) {
-        write!(page, "<p><b>{}</b></p>", escaped(&violation.to_string()))?;
-        write!(page, "<pre>{}</pre>", escaped(&around(history, violation)?))?;
+    for violation in verdict.violations.iter().take(VIOLATIONS_SHOWN) {
+        write!(
+            page,
+            "<p><b>{}</b></p>",
+            escape_html(&violation.to_string())
+        )?;
+        write!(
+            page,
+            "<pre>{}</pre>",
+            escape_html(&related_events(history, violation)?)
+        )?;
     }
     Ok(page)
 }
 
-fn faults(page: &mut String, verdict: &Verdict) -> Result<()> {
+fn render_faults(page: &mut String, verdict: &Verdict) -> Result<()> {
     *page += "<h2>Faults</h2><table><tr><th>fault<th>at s<th>lasted ms<th>accepted<th>delivered\
               <th>unavailable ms<th>recovery ms<th>proof</tr>";
-    for row in &verdict.faults {
+    for stats in &verdict.faults {
         write!(
             page,
             "<tr><td>{}<td>{}<td>{}<td>{}<td>{}<td>{}<td>{}<td>{}</tr>",
-            row.fault,
-            row.whole.from_us / 1_000_000,
-            row.lasted.ms(),
-            row.accepted,
-            row.delivered,
-            row.longest_unavailable_ms,
-            row.recovery_ms,
-            escaped(&row.proof)
+            stats.fault,
+            stats.whole.from_us / 1_000_000,
+            stats.lasted.duration_ms(),
+            stats.accepted,
+            stats.delivered,
+            stats.longest_unavailable_ms,
+            stats.recovery_ms,
+            escape_html(&stats.proof)
         )?;
     }
     *page += "</table>";
@@ -257,52 +273,55 @@ fn faults(page: &mut String, verdict: &Verdict) -> Result<()> {
 }
 
 /// A line chart over seconds, with the faults shaded.
-fn picture(lines: &[(&str, Vec<u64>)], faults: &[Row], seconds: usize) -> String {
-    let most = lines.iter().flat_map(|(_, values)| values).max();
-    let most = (*most.unwrap_or(&1)).max(1) as f64;
-    let x = |second: f64| second * WIDTH / seconds.max(1) as f64;
+fn render_chart(lines: &[(&str, Vec<u64>)], faults: &[FaultStats], seconds: usize) -> String {
+    let max = lines.iter().flat_map(|(_, values)| values).max();
+    let max = (*max.unwrap_or(&1)).max(1) as f64;
+    let x = |second: f64| second * CHART_WIDTH / seconds.max(1) as f64;
     let mut svg = format!(
-        "<svg viewBox='0 0 {WIDTH} {HEIGHT}' width='{WIDTH}' height='{HEIGHT}' style='border:1px solid #ccc'>"
+        "<svg viewBox='0 0 {CHART_WIDTH} {CHART_HEIGHT}' width='{CHART_WIDTH}' height='{CHART_HEIGHT}' style='border:1px solid #ccc'>"
     );
-    for row in faults {
-        let (from, to) = (row.whole.from_us as f64 / 1e6, row.whole.to_us as f64 / 1e6);
+    for stats in faults {
+        let (from, to) = (
+            stats.whole.from_us as f64 / 1e6,
+            stats.whole.to_us as f64 / 1e6,
+        );
         svg += &format!(
-            "<rect x='{:.1}' y='0' width='{:.1}' height='{HEIGHT}' fill='{}'><title>{}</title></rect>",
+            "<rect x='{:.1}' y='0' width='{:.1}' height='{CHART_HEIGHT}' fill='{}'><title>{}</title></rect>",
             x(from),
             x(to - from).max(1.0),
-            if row.majority { "#fed" } else { "#fbb" },
-            escaped(&row.fault)
+            if stats.majority { "#fed" } else { "#fbb" },
+            escape_html(&stats.fault)
         );
         let at = x(from) + 3.0;
         svg += &format!(
             "<text x='{at:.1}' y='16' font-size='9' fill='#963' transform='rotate(90 {at:.1} 16)'>{}</text>",
-            escaped(&row.fault)
+            escape_html(&stats.fault)
         );
     }
-    for (colour, values) in lines {
+    for (color, values) in lines {
         let points: Vec<String> = (0..)
             .zip(values)
             .map(|(second, value)| {
-                let y = HEIGHT - *value as f64 / most * (HEIGHT - 12.0);
+                let y = CHART_HEIGHT - *value as f64 / max * (CHART_HEIGHT - 12.0);
                 format!("{:.1},{y:.1}", x(f64::from(second)))
             })
             .collect();
         svg += &format!(
-            "<polyline points='{}' fill='none' stroke='{colour}'/>",
+            "<polyline points='{}' fill='none' stroke='{color}'/>",
             points.join(" ")
         );
     }
     svg + &format!(
-        "<text x='4' y='12' font-size='11'>{most}</text>\
-         <text x='4' y='{HEIGHT}' dy='-4' font-size='11'>0 s</text>\
-         <text x='{WIDTH}' y='{HEIGHT}' dx='-4' dy='-4' font-size='11' text-anchor='end'>{seconds} s</text></svg>"
+        "<text x='4' y='12' font-size='11'>{max}</text>\
+         <text x='4' y='{CHART_HEIGHT}' dy='-4' font-size='11'>0 s</text>\
+         <text x='{CHART_WIDTH}' y='{CHART_HEIGHT}' dx='-4' dy='-4' font-size='11' text-anchor='end'>{seconds} s</text></svg>"
     )
 }
 
 /// The events that concern a violation, each after the latest fault event before it.
-fn around(history: &[Record], violation: &Violation) -> Result<String> {
+fn related_events(history: &[Record], violation: &Violation) -> Result<String> {
     let mut devices = BTreeMap::new();
-    let (mut lines, mut fault, mut shown) = (String::new(), None, 0);
+    let (mut lines, mut fault, mut count) = (String::new(), None, 0);
     for record in history {
         if let Event::Started { client, device, .. } = &record.event {
             devices.insert(*client, device);
@@ -313,15 +332,15 @@ fn around(history: &[Record], violation: &Violation) -> Result<String> {
         ) {
             fault = Some(record);
         }
-        if !concerns(&record.event, violation.about(), &devices) {
+        if !is_related(&record.event, violation.subject(), &devices) {
             continue;
         }
         for record in fault.take().into_iter().chain([record]) {
             lines += &serde_json::to_string(record)?;
             lines.push('\n');
         }
-        shown += 1;
-        if shown == AROUND {
+        count += 1;
+        if count == CONTEXT_EVENTS {
             break;
         }
     }
@@ -329,49 +348,54 @@ fn around(history: &[Record], violation: &Violation) -> Result<String> {
 }
 
 /// Whether an event concerns the subject of a violation.
-fn concerns(event: &Event, about: About<'_>, devices: &BTreeMap<ClientRun, &Device>) -> bool {
-    match (event, about) {
+fn is_related(event: &Event, subject: Subject<'_>, devices: &BTreeMap<ClientId, &Device>) -> bool {
+    match (event, subject) {
         (
             Event::Sent { client, to, id, .. }
             | Event::Accepted { client, to, id, .. }
             | Event::Rejected { client, to, id, .. }
             | Event::Ticked { client, to, id, .. },
-            About::Message(key),
+            Subject::Message(key),
         ) => *id == key.id && *to == key.to && devices.get(client) == Some(&&key.from),
         (
             Event::Delivered {
                 client, from, id, ..
             },
-            About::Message(key),
+            Subject::Message(key),
         ) => {
             let to = devices.get(client).map(|device| &device.user);
             *id == key.id && *from == key.from && to == Some(&key.to)
         }
         (
-            Event::Delivered { client, place, .. }
+            Event::Delivered {
+                client,
+                place: message_ref,
+                ..
+            }
             | Event::Skipped {
                 client,
-                first: place,
+                first: message_ref,
                 ..
             }
             | Event::AckCalled {
                 client,
-                cursor: place,
+                cursor: message_ref,
             }
             | Event::AckCommitted {
                 client,
-                cursor: place,
+                cursor: message_ref,
             },
-            About::Place(device, at),
+            Subject::Entry(device, target),
         ) => {
-            let near = place.incarnation == at.incarnation && place.seq.abs_diff(at.seq) <= NEAR;
-            near && devices.get(client) == Some(&device)
+            let is_near = message_ref.incarnation == target.incarnation
+                && message_ref.seq.abs_diff(target.seq) <= CONTEXT_SEQS;
+            is_near && devices.get(client) == Some(&device)
         }
         _ => false,
     }
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }
 
@@ -379,12 +403,12 @@ fn escaped(text: &str) -> String {
 mod tests {
     use super::*;
     use crate::checker;
-    use crate::history::{Digest, Place};
+    use crate::history::{Digest, MessageRef};
 
     /// Goal: the page shows only the message of the violation, not another one with the same id. Method: two devices send
     /// "a" to one recipient; one of the messages is lost.
     #[test]
-    fn only_what_a_violation_is_about_is_shown() -> Result<()> {
+    fn shows_only_events_related_to_violation() -> Result<()> {
         let device = |user: &str| Device {
             user: user.to_owned(),
             device: 1,
@@ -395,14 +419,14 @@ mod tests {
                 device: device.clone(),
             })
             .into();
-        for (client, device) in (1..).map(ClientRun).zip([&ann, &eve, &bob]) {
+        for (client, device) in (1..).map(ClientId).zip([&ann, &eve, &bob]) {
             events.push(Event::Started {
                 client,
                 device: device.clone(),
                 cursor: None,
             });
         }
-        for (client, seq) in [(ClientRun(1), 1), (ClientRun(2), 2)] {
+        for (client, seq) in [(ClientId(1), 1), (ClientId(2), 2)] {
             let (to, id) = (bob.user.clone(), "a".to_owned());
             events.push(Event::Sent {
                 client,
@@ -415,15 +439,15 @@ mod tests {
                 client,
                 to,
                 id,
-                place: Place {
+                place: MessageRef {
                     incarnation: 1,
                     seq,
                 },
             });
         }
         events.push(Event::Delivered {
-            client: ClientRun(3),
-            place: Place {
+            client: ClientId(3),
+            place: MessageRef {
                 incarnation: 1,
                 seq: 2,
             },
@@ -436,11 +460,11 @@ mod tests {
             .zip(events)
             .map(|(at_us, event)| Record { at_us, event })
             .collect();
-        let found = checker::check(&history);
-        assert_eq!(found.len(), 1, "{found:?}");
-        let shown = around(&history, &found[0])?;
-        assert_eq!(shown.lines().count(), 2, "{shown}");
-        assert!(shown.lines().all(|line| line.contains("\"client\":1")));
+        let violations = checker::check(&history);
+        assert_eq!(violations.len(), 1, "{violations:?}");
+        let related = related_events(&history, &violations[0])?;
+        assert_eq!(related.lines().count(), 2, "{related}");
+        assert!(related.lines().all(|line| line.contains("\"client\":1")));
         Ok(())
     }
 }

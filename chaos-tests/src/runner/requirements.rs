@@ -2,102 +2,96 @@
 
 /// What must be prepared before the nodes start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
+pub struct Requirements {
     /// Minimum number of nodes.
     pub nodes: u16,
     /// Longer Raft times, for a wide network.
-    pub wide: bool,
+    pub wan: bool,
     /// Root, to limit memory and to mount file systems.
     pub root: bool,
     /// A separate file system for each node, which can lose power, fill up, freeze and fail. Needs root too.
     pub disks: bool,
     /// Logs and tables that are rewritten within seconds, so that snapshots are sent and all of a table is read soon.
-    pub short: bool,
+    pub fast_compaction: bool,
     /// A separate wall clock for each node.
     pub clocks: bool,
     /// Nodes with a low limit of open files.
-    pub few_files: bool,
+    pub low_file_limit: bool,
     /// Syncs that can be delayed.
-    pub syncs: bool,
+    pub slow_syncs: bool,
     /// Hosts for nodes that join later, and a zone for each node. Only three nodes create the cluster. Such a fault changes the
     /// cluster for the faults after it.
-    pub grows: bool,
+    pub membership: bool,
 }
 
-impl Needs {
+impl Requirements {
     /// The needs of both.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn union(self, other: Self) -> Self {
         Self {
             nodes: self.nodes.max(other.nodes),
-            wide: self.wide || other.wide,
+            wan: self.wan || other.wan,
             root: self.root || other.root,
             disks: self.disks || other.disks,
-            short: self.short || other.short,
+            fast_compaction: self.fast_compaction || other.fast_compaction,
             clocks: self.clocks || other.clocks,
-            few_files: self.few_files || other.few_files,
-            syncs: self.syncs || other.syncs,
-            grows: self.grows || other.grows,
+            low_file_limit: self.low_file_limit || other.low_file_limit,
+            slow_syncs: self.slow_syncs || other.slow_syncs,
+            membership: self.membership || other.membership,
         }
     }
 }
 
 /// Three nodes without special needs.
-pub(super) const NOTHING: Needs = Needs {
+pub(super) const BASIC: Requirements = Requirements {
     nodes: 3,
-    wide: false,
+    wan: false,
     root: false,
     disks: false,
-    short: false,
+    fast_compaction: false,
     clocks: false,
-    few_files: false,
-    syncs: false,
-    grows: false,
+    low_file_limit: false,
+    slow_syncs: false,
+    membership: false,
 };
-pub(super) const ROOT: Needs = Needs {
+pub(super) const ROOT: Requirements = Requirements {
     root: true,
-    ..NOTHING
+    ..BASIC
 };
-pub(super) const SHORT: Needs = Needs {
-    short: true,
-    ..NOTHING
+pub(super) const FAST_COMPACTION: Requirements = Requirements {
+    fast_compaction: true,
+    ..BASIC
 };
-pub(super) const TOGETHER: Needs = Needs {
+pub(super) const COMBINED: Requirements = Requirements {
     nodes: 5,
     root: true,
     disks: true,
     clocks: true,
-    ..SHORT
+    ..FAST_COMPACTION
 };
-pub(super) const FIVE: Needs = Needs {
-    nodes: 5,
-    ..NOTHING
-};
+pub(super) const FIVE_NODES: Requirements = Requirements { nodes: 5, ..BASIC };
 /// Four nodes, with three replicas of each shard.
-pub(super) const FOUR: Needs = Needs { nodes: 4, ..CLOCKS };
-pub(super) const DISKS: Needs = Needs {
+pub(super) const FOUR_NODES: Requirements = Requirements { nodes: 4, ..CLOCKS };
+pub(super) const DISKS: Requirements = Requirements {
     root: true,
     disks: true,
-    ..NOTHING
+    ..BASIC
 };
-pub(super) const CLOCKS: Needs = Needs {
+pub(super) const CLOCKS: Requirements = Requirements {
     clocks: true,
-    ..NOTHING
+    ..BASIC
 };
-pub(super) const FEW_FILES: Needs = Needs {
-    few_files: true,
-    ..NOTHING
+pub(super) const LOW_FILE_LIMIT: Requirements = Requirements {
+    low_file_limit: true,
+    ..BASIC
 };
-pub(super) const SYNCS: Needs = Needs {
-    syncs: true,
-    ..NOTHING
+pub(super) const SLOW_SYNCS: Requirements = Requirements {
+    slow_syncs: true,
+    ..BASIC
 };
-pub(super) const GROWS: Needs = Needs {
+pub(super) const MEMBERSHIP: Requirements = Requirements {
     nodes: 7,
-    grows: true,
-    ..NOTHING
+    membership: true,
+    ..BASIC
 };
-pub(super) const WIDE: Needs = Needs {
-    wide: true,
-    ..NOTHING
-};
+pub(super) const WAN: Requirements = Requirements { wan: true, ..BASIC };

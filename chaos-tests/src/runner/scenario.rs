@@ -1,7 +1,7 @@
 //! Scenarios: sets of faults that run on one cluster.
 
-use super::catalog::{KINDS, Kind};
-use super::requirements::{NOTHING, Needs};
+use super::catalog::{FAULTS, FaultSpec};
+use super::requirements::{BASIC, Requirements};
 
 /// Faults that run one after the other on one cluster.
 #[derive(Clone, Debug)]
@@ -9,31 +9,31 @@ pub struct Scenario {
     /// Its name.
     pub name: String,
     /// The faults, in this order.
-    pub faults: Vec<Kind>,
+    pub faults: Vec<FaultSpec>,
     /// Whether people sign up during the faults.
-    pub signs_up: bool,
+    pub has_sign_ups: bool,
 }
 
 impl Scenario {
     /// The combined needs of all its faults.
     #[must_use]
-    pub fn needs(&self) -> Needs {
-        let needs = self.faults.iter().map(|kind| kind.needs);
-        needs.fold(NOTHING, Needs::and)
+    pub fn requirements(&self) -> Requirements {
+        let requirements = self.faults.iter().map(|spec| spec.requirements);
+        requirements.fold(BASIC, Requirements::union)
     }
 
     /// The names of its faults, joined with `+`, as [`named`] accepts them.
     #[must_use]
-    pub fn faults_named(&self) -> String {
-        let names: Vec<&str> = self.faults.iter().map(|kind| kind.name).collect();
+    pub fn fault_names(&self) -> String {
+        let names: Vec<&str> = self.faults.iter().map(|spec| spec.name).collect();
         names.join("+")
     }
 
     /// The names of those that need root.
     #[must_use]
-    pub fn rooted(&self) -> Vec<&'static str> {
-        let rooted = self.faults.iter().filter(|kind| kind.needs.root);
-        rooted.map(|kind| kind.name).collect()
+    pub fn faults_requiring_root(&self) -> Vec<&'static str> {
+        let needs_root = self.faults.iter().filter(|spec| spec.requirements.root);
+        needs_root.map(|spec| spec.name).collect()
     }
 }
 
@@ -41,7 +41,7 @@ impl Scenario {
 const ACCOUNTS: &str = "accounts";
 /// The scenario with every fault for three nodes, and the same without those that need root.
 const SMOKE: &str = "smoke";
-const LAPTOP: &str = "rootless";
+const ROOTLESS: &str = "rootless";
 
 /// Scenarios of several faults: name, description, and faults or other sets.
 const SETS: &[(&str, &str, &[&str])] = &[
@@ -189,14 +189,14 @@ const SETS: &[(&str, &str, &[&str])] = &[
 
 /// Finds a scenario by name: a set, a single fault, or several of these joined with `+`, on one cluster.
 #[must_use]
-pub fn named(name: &str) -> Option<Scenario> {
+pub fn parse(name: &str) -> Option<Scenario> {
     let mut faults = Vec::new();
     for part in name.split('+') {
         let mut found = match part {
-            LAPTOP => set(SMOKE),
-            _ => set(part),
+            ROOTLESS => expand(SMOKE),
+            _ => expand(part),
         };
-        found.retain(|kind| part != LAPTOP || !kind.needs.root);
+        found.retain(|spec| part != ROOTLESS || !spec.requirements.root);
         if found.is_empty() {
             return None;
         }
@@ -205,38 +205,40 @@ pub fn named(name: &str) -> Option<Scenario> {
     Some(Scenario {
         name: name.to_owned(),
         faults,
-        signs_up: name.split('+').any(|part| part == ACCOUNTS),
+        has_sign_ups: name.split('+').any(|part| part == ACCOUNTS),
     })
 }
 
 /// The faults of a set, or of one name.
-fn set(name: &str) -> Vec<Kind> {
+fn expand(name: &str) -> Vec<FaultSpec> {
     match SETS.iter().find(|(set, _, _)| *set == name) {
-        Some((_, _, faults)) => faults.iter().flat_map(|name| set(name)).collect(),
-        None => several(name),
+        Some((_, _, faults)) => faults.iter().flat_map(|name| expand(name)).collect(),
+        None => parse_repeated(name),
     }
 }
 
 /// Parses `kill-one*20` as twenty times `kill-one`.
-fn several(name: &str) -> Vec<Kind> {
+fn parse_repeated(name: &str) -> Vec<FaultSpec> {
     let (name, count) = match name.split_once('*') {
         Some((name, count)) => (name, count.parse().unwrap_or(0)),
         None => (name, 1),
     };
-    kind(name).map_or_else(Vec::new, |kind| vec![kind; count])
+    find_fault(name).map_or_else(Vec::new, |spec| vec![spec; count])
 }
 
-fn kind(name: &str) -> Option<Kind> {
-    KINDS.iter().find(|kind| kind.name == name).copied()
+fn find_fault(name: &str) -> Option<FaultSpec> {
+    FAULTS.iter().find(|spec| spec.name == name).copied()
 }
 
 /// Name and description of every scenario.
 #[must_use]
 pub fn list() -> Vec<(&'static str, &'static str)> {
-    let sets = SETS.iter().map(|(name, about, _)| (*name, *about));
-    let alone = KINDS.iter().map(|kind| (kind.name, kind.about));
-    let laptop = (LAPTOP, "the faults of `smoke` that need no root");
-    sets.chain([laptop]).chain(alone).collect()
+    let sets = SETS
+        .iter()
+        .map(|(name, description, _)| (*name, *description));
+    let single_faults = FAULTS.iter().map(|spec| (spec.name, spec.description));
+    let rootless = (ROOTLESS, "the faults of `smoke` that need no root");
+    sets.chain([rootless]).chain(single_faults).collect()
 }
 
 #[cfg(test)]
@@ -244,31 +246,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_set_names_faults_that_exist() {
+    fn sets_contain_only_existing_faults() {
         for (_, _, faults) in SETS {
             for fault in *faults {
-                assert!(!set(fault).is_empty(), "{fault}");
+                assert!(!expand(fault).is_empty(), "{fault}");
             }
         }
-        assert_eq!(several("kill-one*20").len(), 20);
-        let laptop = named(LAPTOP).map(|laptop| (laptop.faults.len(), laptop.rooted().len()));
-        assert_eq!(laptop, Some((35, 0)));
-        assert!(named("no-such-thing").is_none());
+        assert_eq!(parse_repeated("kill-one*20").len(), 20);
+        let rootless = parse(ROOTLESS).map(|rootless| {
+            (
+                rootless.faults.len(),
+                rootless.faults_requiring_root().len(),
+            )
+        });
+        assert_eq!(rootless, Some((35, 0)));
+        assert!(parse("no-such-thing").is_none());
         // The scenarios of every test run, see `cargo xtask test`.
-        let daily = named(
+        let regular = parse(
             "smoke+wan+kill-half+kill-minority+pair+triple+backup-restore+mixed-versions+membership",
         )
-        .map(|daily| daily.faults);
-        let daily = daily.unwrap_or_default();
-        for kind in KINDS {
+        .map(|regular| regular.faults);
+        let regular = regular.unwrap_or_default();
+        for spec in FAULTS {
             assert!(
-                daily.iter().any(|fault| fault.name == kind.name),
+                regular.iter().any(|fault| fault.name == spec.name),
                 "{}",
-                kind.name
+                spec.name
             );
         }
-        let both = named("links+kill-one*2");
+        let both = parse("links+kill-one*2");
         assert_eq!(both.map(|both| both.faults.len()), Some(5));
-        assert!(named("links+no-such-thing").is_none());
+        assert!(parse("links+no-such-thing").is_none());
     }
 }

@@ -7,40 +7,43 @@ use crate::history::{Event, Record};
 
 /// Accepted messages, delivered entries, and the time from send to accepted, for each second.
 #[must_use]
-pub fn seconds(history: &[Record]) -> Vec<Second> {
-    let mut seconds: Vec<Second> = Vec::new();
+pub fn per_second(history: &[Record]) -> Vec<Sample> {
+    let mut samples: Vec<Sample> = Vec::new();
     let mut sent = BTreeMap::new();
-    let mut took: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
+    let mut latencies: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
     for record in history {
-        let at = (record.at_us / 1_000_000) as usize;
-        if seconds.len() <= at {
-            seconds.resize(at + 1, Second::default());
+        let second = (record.at_us / 1_000_000) as usize;
+        if samples.len() <= second {
+            samples.resize(second + 1, Sample::default());
         }
         match &record.event {
             Event::Sent { client, to, id, .. } if is_timed(to) => {
                 sent.insert((*client, to.as_str(), id.as_str()), record.at_us);
             }
             Event::Accepted { client, to, id, .. } => {
-                seconds[at].accepted += 1;
-                if let Some(since) = sent.remove(&(*client, to.as_str(), id.as_str())) {
-                    took.entry(at).or_default().push(record.at_us - since);
+                samples[second].accepted += 1;
+                if let Some(sent_at_us) = sent.remove(&(*client, to.as_str(), id.as_str())) {
+                    latencies
+                        .entry(second)
+                        .or_default()
+                        .push(record.at_us - sent_at_us);
                 }
             }
-            Event::Delivered { .. } => seconds[at].delivered += 1,
+            Event::Delivered { .. } => samples[second].delivered += 1,
             _ => {}
         }
     }
-    for (at, mut took) in took {
-        took.sort_unstable();
-        seconds[at].median_ms = took[took.len() / 2] / 1000;
-        seconds[at].worst_ms = took[took.len() - 1] / 1000;
+    for (second, mut latencies) in latencies {
+        latencies.sort_unstable();
+        samples[second].median_ms = latencies[latencies.len() / 2] / 1000;
+        samples[second].max_ms = latencies[latencies.len() - 1] / 1000;
     }
-    seconds
+    samples
 }
 
 /// One second of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Second {
+pub struct Sample {
     /// Messages accepted.
     pub accepted: u64,
     /// Entries delivered.
@@ -48,5 +51,5 @@ pub struct Second {
     /// Median time from send to accepted.
     pub median_ms: u64,
     /// Longest time from send to accepted.
-    pub worst_ms: u64,
+    pub max_ms: u64,
 }

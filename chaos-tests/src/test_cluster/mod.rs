@@ -36,7 +36,7 @@ use crate::peer_capture::KeyLog;
 /// Environment variable with the path of the binary under test.
 const BINARY_VARIABLE: &str = "ROOST_BIN";
 /// Limit until a shard has a leader again, or a node is ready again, on a busy machine.
-pub const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The file with the keys of connections between nodes.
 const KEY_LOG: &str = "keys";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -54,7 +54,7 @@ pub struct TestCluster {
     secrets: Secrets,
     trust: Trust,
     directory: Option<TempDir>,
-    _turn: Option<File>,
+    _exclusive_lock: Option<File>,
 }
 
 impl TestCluster {
@@ -73,8 +73,8 @@ impl TestCluster {
     ///
     /// # Errors
     /// When there is no binary to test, no free port or no room for files.
-    pub fn prepare(setup: Setup, adapt: impl FnOnce(Config) -> Config) -> Result<Self> {
-        let turn = setup.alone.then(take_turn).transpose()?;
+    pub fn prepare(setup: Setup, configure: impl FnOnce(Config) -> Config) -> Result<Self> {
+        let lock = setup.exclusive.then(acquire_exclusive_lock).transpose()?;
         let directory = tempfile::Builder::new()
             .prefix("roost-lab-")
             .tempdir()
@@ -86,11 +86,11 @@ impl TestCluster {
             .toml(setup.toml);
         let mut trust = Trust::System;
         if setup.tls {
-            let made = Certificate::make(directory.path(), 90)?;
-            config = config.tls(&made.certificate, made.key);
-            trust = Trust::File(made.certificate);
+            let generated = Certificate::generate(directory.path(), 90)?;
+            config = config.tls(&generated.certificate, generated.key);
+            trust = Trust::File(generated.certificate);
         }
-        let mut cluster = Cluster::prepare(adapt(config))?;
+        let mut cluster = Cluster::prepare(configure(config))?;
         let keys = directory.path().join(KEY_LOG);
         for k in 1..=setup.nodes {
             let env = &mut cluster.node_mut(k).overrides_mut().env;
@@ -110,7 +110,7 @@ impl TestCluster {
             secrets: Secrets::default(),
             trust,
             directory: Some(directory),
-            _turn: turn,
+            _exclusive_lock: lock,
         })
     }
 
@@ -159,7 +159,7 @@ impl TestCluster {
     /// # Errors
     /// When the cluster rejects.
     pub async fn add_device(&self, user: &str, name: &str) -> Result<Credentials> {
-        let key = Credentials::draw_key();
+        let key = Credentials::generate_key();
         let added = self
             .admin()?
             .add_device(user, name, key.clone())
@@ -192,13 +192,13 @@ impl TestCluster {
 
     /// Options of a client that may connect to any node.
     #[must_use]
-    pub fn anywhere(&self, credentials: &Credentials) -> Options {
+    pub fn client_options(&self, credentials: &Credentials) -> Options {
         self.servers().options(credentials)
     }
 
     /// Options of a client that connects to node `k` only.
     #[must_use]
-    pub fn through(&self, k: u16, credentials: &Credentials) -> Options {
+    pub fn client_options_via(&self, k: u16, credentials: &Credentials) -> Options {
         self.servers().only(&[k]).options(credentials)
     }
 
@@ -222,16 +222,16 @@ impl TestCluster {
     ///
     /// # Errors
     /// When it does not in time. The error says how many entries it holds.
-    pub async fn wait_queued(&self, user: &str, wanted: u64) -> Result<()> {
-        let deadline = Instant::now() + RECOVERY_LIMIT;
+    pub async fn wait_queued(&self, user: &str, expected: u64) -> Result<()> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let entries = self.queued_entries(user).await?;
-            if entries == wanted {
+            if entries == expected {
                 return Ok(());
             }
             ensure!(
                 Instant::now() < deadline,
-                "the queue holds {entries} entries, not {wanted}, after {RECOVERY_LIMIT:?}"
+                "the queue holds {entries} entries, not {expected}, after {RECOVERY_TIMEOUT:?}"
             );
             sleep(POLL_INTERVAL).await;
         }
@@ -255,8 +255,8 @@ impl TestCluster {
         let metrics = self.local.node(k).get("/metrics").await?.body;
         let samples = metrics.lines().filter_map(|line| {
             let rest = line.strip_prefix(name)?;
-            let own = rest.starts_with([' ', '{']);
-            own.then(|| line.rsplit(' ').next()?.parse::<f64>().ok())?
+            let is_match = rest.starts_with([' ', '{']);
+            is_match.then(|| line.rsplit(' ').next()?.parse::<f64>().ok())?
         });
         Ok(samples.reduce(|sum, sample| sum + sample))
     }
@@ -265,7 +265,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// When the cluster has written no token.
-    pub fn admin_through(&self, k: u16) -> Result<Admin> {
+    pub fn admin_via(&self, k: u16) -> Result<Admin> {
         let url = self.local.node(k).admin_url();
         Ok(Admin::new(vec![url], &self.local.admin_token()?)?)
     }
@@ -275,7 +275,7 @@ impl TestCluster {
     /// # Errors
     /// When it is not running.
     pub async fn kill(&mut self, k: u16) -> Result<()> {
-        self.fault(format!("kill -9 node {k}"));
+        self.record_fault(format!("kill -9 node {k}"));
         self.local.node_mut(k).kill().await?;
         Ok(())
     }
@@ -288,13 +288,15 @@ impl TestCluster {
         let node = self.local.node_mut(k);
         node.start()?;
         node.wait_ready().await?;
-        self.fault(format!("node {k} is ready again"));
+        self.record_fault(format!("node {k} is ready again"));
         Ok(())
     }
 
     /// Records a change to the cluster in the history.
-    pub fn fault(&self, what: impl Into<String>) {
-        self.history.record(Event::Fault { what: what.into() });
+    pub fn record_fault(&self, description: impl Into<String>) {
+        self.history.record(Event::Fault {
+            what: description.into(),
+        });
     }
 
     /// Compares the history with the contract.
@@ -306,7 +308,7 @@ impl TestCluster {
         if violations.is_empty() {
             return Ok(());
         }
-        let shown: Vec<String> = violations
+        let lines: Vec<String> = violations
             .iter()
             .take(VIOLATIONS_SHOWN)
             .map(|violation| format!("  {violation}"))
@@ -314,7 +316,7 @@ impl TestCluster {
         bail!(
             "{} violations of the contract; the first are:\n{}",
             violations.len(),
-            shown.join("\n")
+            lines.join("\n")
         )
     }
 
@@ -323,20 +325,20 @@ impl TestCluster {
     /// # Errors
     /// When a node does. The error names the node, and the files are kept.
     async fn check_secrets(&self) -> Result<()> {
-        let mut shown = Vec::new();
+        let mut outputs = Vec::new();
         for node in self.local.nodes() {
-            shown.push(("log", node.number(), self.log(node.number())?));
+            outputs.push(("log", node.number(), self.log(node.number())?));
             // A node that was killed has no metrics.
             if let Ok(metrics) = node.get("/metrics").await {
-                shown.push(("metrics", node.number(), metrics.body));
+                outputs.push(("metrics", node.number(), metrics.body));
             }
         }
         let token = self.local.admin_token().ok();
-        for (place, k, text) in shown {
+        for (source, k, text) in outputs {
             let token = token.as_ref().is_some_and(|token| text.contains(token));
             ensure!(
-                !token && !self.secrets.are_in(&text),
-                "a user's name or a secret is in the {place} of node {k}"
+                !token && !self.secrets.appear_in(&text),
+                "a user's name or a secret is in the {source} of node {k}"
             );
         }
         Ok(())
@@ -346,17 +348,17 @@ impl TestCluster {
     ///
     /// # Errors
     /// When the history violates the contract, or a node shows a secret. The files are then kept.
-    pub async fn pass(self) -> Result<()> {
+    pub async fn finish(self) -> Result<()> {
         self.check()?;
         self.check_secrets().await?;
-        self.forget().await
+        self.tear_down().await
     }
 
     /// Stops the nodes and removes all files.
     ///
     /// # Errors
     /// When a process cannot be signalled.
-    pub async fn forget(mut self) -> Result<()> {
+    pub async fn tear_down(mut self) -> Result<()> {
         self.local.kill_all().await?;
         drop(self.directory.take());
         Ok(())
@@ -375,7 +377,7 @@ impl Drop for TestCluster {
 }
 
 /// Waits for a lock that lasts until the file is closed.
-fn take_turn() -> Result<File> {
+fn acquire_exclusive_lock() -> Result<File> {
     let path = env::temp_dir().join("roost-lab-turn.lock");
     let file = File::options()
         .create(true)
@@ -400,8 +402,8 @@ pub fn device(credentials: &Credentials) -> Device {
 ///
 /// # Errors
 /// When a directory cannot be read.
-pub fn files(directory: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+pub fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
     let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
         let entries = match fs::read_dir(&directory) {
@@ -413,11 +415,11 @@ pub fn files(directory: &Path) -> Result<Vec<PathBuf>> {
             if path.is_dir() {
                 directories.push(path)
             } else {
-                found.push(path)
+                paths.push(path)
             }
         }
     }
-    Ok(found)
+    Ok(paths)
 }
 
 /// The binary under test.
@@ -442,17 +444,20 @@ pub fn binary() -> Result<PathBuf> {
 ///
 /// # Errors
 /// When `probe` fails, or returns no value in time.
-pub async fn until<T>(
-    limit: Duration,
-    what: &str,
+pub async fn poll_until<T>(
+    timeout: Duration,
+    description: &str,
     mut probe: impl AsyncFnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(found) = probe().await? {
-            return Ok(found);
+        if let Some(value) = probe().await? {
+            return Ok(value);
         }
-        ensure!(Instant::now() < deadline, "{what}: not within {limit:?}");
+        ensure!(
+            Instant::now() < deadline,
+            "{description}: not within {timeout:?}"
+        );
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -461,8 +466,12 @@ pub async fn until<T>(
 ///
 /// # Errors
 /// When the time runs out.
-pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> Result<T> {
-    timeout(limit, future)
+pub async fn with_timeout<T>(
+    duration: Duration,
+    description: &str,
+    future: impl Future<Output = T>,
+) -> Result<T> {
+    timeout(duration, future)
         .await
-        .map_err(|_| anyhow!("{what}: not within {limit:?}"))
+        .map_err(|_| anyhow!("{description}: not within {duration:?}"))
 }

@@ -17,7 +17,7 @@ impl Secrets {
         secrets.extend([format!("{key:?}"), format!("{:?}", credentials.key)]);
     }
 
-    pub(super) fn are_in(&self, text: &str) -> bool {
+    pub(super) fn appear_in(&self, text: &str) -> bool {
         let secrets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         secrets.iter().any(|secret| text.contains(secret.as_str()))
     }
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_keys_are_found() {
+    fn detects_names_and_keys() {
         let credentials = Credentials {
             user: "+15550001".to_owned(),
             device: 1,
@@ -38,8 +38,8 @@ mod tests {
         let secrets = Secrets::default();
         secrets.add(&credentials);
         for line in ["user=+15550001", "key=01ab", "key=[1, 171]"] {
-            assert!(secrets.are_in(line), "{line}");
+            assert!(secrets.appear_in(line), "{line}");
         }
-        assert!(!secrets.are_in("shard=1 device=171"));
+        assert!(!secrets.appear_in("shard=1 device=171"));
     }
 }

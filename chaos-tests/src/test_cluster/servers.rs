@@ -60,8 +60,8 @@ impl Servers {
         let tls = match &self.trust {
             Trust::System => None,
             Trust::File(file) => {
-                let text = fs::read(file).with_context(|| file.display().to_string())?;
-                let config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(text));
+                let pem = fs::read(file).with_context(|| file.display().to_string())?;
+                let config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem));
                 // The name in the certificate, whatever the node's address is.
                 Some(config.domain_name("127.0.0.1"))
             }

@@ -10,7 +10,7 @@ pub struct Setup {
     /// TOML for every node, which overrides the defaults.
     pub toml: String,
     /// Whether to wait until no other cluster with this setting runs on this machine.
-    pub alone: bool,
+    pub exclusive: bool,
     /// Whether clients are encrypted.
     pub tls: bool,
 }
@@ -23,7 +23,7 @@ impl Setup {
             nodes,
             shards: 8,
             toml: String::new(),
-            alone: false,
+            exclusive: false,
             tls: false,
         }
     }
@@ -31,9 +31,9 @@ impl Setup {
     /// Runs alone among clusters with this setting: on a small machine, two loaded clusters at once distort each other's
     /// results.
     #[must_use]
-    pub fn alone(self) -> Self {
+    pub fn exclusive(self) -> Self {
         Self {
-            alone: true,
+            exclusive: true,
             ..self
         }
     }

@@ -7,10 +7,10 @@ use roost_proto::admin::StatusResponse;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{POLL_INTERVAL, RECOVERY_LIMIT, TestCluster};
+use super::{POLL_INTERVAL, RECOVERY_TIMEOUT, TestCluster};
 
 /// The id of the shard "meta" in a status.
-const META: u32 = u32::MAX;
+const META_SHARD: u32 = u32::MAX;
 
 impl TestCluster {
     /// The shard of a user.
@@ -24,15 +24,15 @@ impl TestCluster {
     /// # Errors
     /// When node `k` does not answer.
     pub async fn leader_seen_by(&self, k: u16, shard: u32) -> Result<Option<u16>> {
-        let status = self.admin_through(k)?.status().await?;
+        let status = self.admin_via(k)?.status().await?;
         Ok(self.leader_in(&status, shard))
     }
 
     fn leader_in(&self, status: &StatusResponse, shard: u32) -> Option<u16> {
-        let leader = status.shards.iter().find(|known| known.id == shard)?;
+        let leader = status.shards.iter().find(|entry| entry.id == shard)?;
         let mut nodes = status.nodes.iter();
         let node = nodes.find(|node| node.id == leader.leader)?;
-        self.number_of(&node.name)
+        self.node_number(&node.name)
     }
 
     /// The number of the node that leads a user's shard. Waits until there is a leader.
@@ -41,7 +41,7 @@ impl TestCluster {
     /// When there is none in time.
     pub async fn leader_of(&self, user: &str) -> Result<u16> {
         let shard = self.shard_of(user);
-        let deadline = Instant::now() + RECOVERY_LIMIT;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while Instant::now() < deadline {
             // Each attempt asks a random node: an isolated node answers, but knows no leaders.
             if let Ok(status) = self.admin()?.status().await
@@ -51,43 +51,43 @@ impl TestCluster {
             }
             sleep(POLL_INTERVAL).await;
         }
-        bail!("shard {shard} has no leader after {RECOVERY_LIMIT:?}")
+        bail!("shard {shard} has no leader after {RECOVERY_TIMEOUT:?}")
     }
 
     /// The nodes that hold a replica of the shard "meta", its leader first.
     ///
     /// # Errors
     /// When the cluster does not answer, or the shard has no leader.
-    pub async fn holders_of_meta(&self) -> Result<Vec<u16>> {
+    pub async fn meta_replica_nodes(&self) -> Result<Vec<u16>> {
         let status = self.admin()?.status().await?;
-        let leader = self.leader_in(&status, META).context("no leader")?;
-        let mut holders = vec![leader];
-        let meta = status.shards.iter().filter(|shard| shard.id == META);
+        let leader = self.leader_in(&status, META_SHARD).context("no leader")?;
+        let mut nodes = vec![leader];
+        let meta = status.shards.iter().filter(|shard| shard.id == META_SHARD);
         for replica in meta.flat_map(|shard| &shard.replicas) {
             let node = status.nodes.iter().find(|node| node.id == replica.node);
-            let k = node.and_then(|node| self.number_of(&node.name));
-            holders.extend(k.filter(|k| *k != leader));
+            let k = node.and_then(|node| self.node_number(&node.name));
+            nodes.extend(k.filter(|k| *k != leader));
         }
-        Ok(holders)
+        Ok(nodes)
     }
 
     /// The nodes that hold a replica of each user shard.
     ///
     /// # Errors
     /// When the cluster does not answer.
-    pub async fn holders(&self) -> Result<BTreeMap<u32, BTreeSet<u16>>> {
+    pub async fn replica_nodes(&self) -> Result<BTreeMap<u32, BTreeSet<u16>>> {
         let status = self.admin()?.status().await?;
         let number = |id: &str| {
-            let known = status.nodes.iter().find(|node| node.id == id)?;
-            self.number_of(&known.name)
+            let entry = status.nodes.iter().find(|node| node.id == id)?;
+            self.node_number(&entry.name)
         };
         let shards = status.shards.iter().filter(|shard| shard.id < self.shards);
-        let holders = shards.map(|shard| {
+        let placement = shards.map(|shard| {
             let nodes = shard.replicas.iter().map(|replica| number(&replica.node));
             let nodes: Option<BTreeSet<u16>> = nodes.collect();
             Ok((shard.id, nodes.context("a replica is on an unknown node")?))
         });
-        holders.collect()
+        placement.collect()
     }
 
     /// Whether every shard has this number of replicas, each with a vote.
@@ -100,9 +100,12 @@ impl TestCluster {
             return Ok(false);
         };
         Ok(status.shards.iter().all(|shard| {
-            let votes = |role: &str| matches!(role, "leader" | "follower");
-            let voting = shard.replicas.iter().filter(|replica| votes(&replica.role));
-            voting.count() == replicas && shard.replicas.len() == replicas
+            let is_voter = |role: &str| matches!(role, "leader" | "follower");
+            let voters = shard
+                .replicas
+                .iter()
+                .filter(|replica| is_voter(&replica.role));
+            voters.count() == replicas && shard.replicas.len() == replicas
         }))
     }
 
@@ -112,7 +115,7 @@ impl TestCluster {
         self.shards
     }
 
-    fn number_of(&self, name: &str) -> Option<u16> {
+    fn node_number(&self, name: &str) -> Option<u16> {
         let nodes = self.local.nodes();
         nodes
             .iter()

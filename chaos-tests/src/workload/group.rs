@@ -14,24 +14,24 @@ use roost_client::{AccountClient, AttachOptions, Client, Credentials, Incoming, 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::PATIENCE;
+use super::DELIVERY_TIMEOUT;
 use crate::checker::group::{Group, Log};
 use crate::test_cluster::Servers;
 
 /// Pause of a writer between two messages.
-const PAUSE: Duration = Duration::from_millis(50);
+const SEND_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause between two changes of the group, in milliseconds.
-const CHANGE_MS: std::ops::Range<u64> = 200..3_000;
+const CHANGE_INTERVAL_MS: std::ops::Range<u64> = 200..3_000;
 /// Pause before a call is repeated that has failed.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A run with less proves nothing.
 const MESSAGES_MIN: usize = 20;
 const CHANGES_MIN: usize = 2;
 /// The body of the last messages.
-const END: &[u8] = b"end";
+const END_MARKER: &[u8] = b"end";
 
 /// The people and their group.
-pub struct Circle<'a> {
+pub struct GroupWorkload<'a> {
     /// The nodes.
     pub servers: &'a Servers,
     /// The account of the group's owner, the first writer.
@@ -46,15 +46,15 @@ pub struct Circle<'a> {
     pub seed: u64,
 }
 
-impl Circle<'_> {
+impl GroupWorkload<'_> {
     /// Writes until `stop` is set, and then compares what everybody has heard. Returns the number of messages.
     ///
     /// # Errors
     /// When a member lacks a message, gets one twice, in another order or without being a member, or not in time.
-    pub async fn play(&self, stop: watch::Receiver<bool>) -> Result<usize> {
-        let attach = |person| {
+    pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<usize> {
+        let attach = |device| {
             self.servers
-                .options(person)
+                .options(device)
                 .attach(AttachOptions::default())
         };
         let clients = self
@@ -62,7 +62,7 @@ impl Circle<'_> {
             .iter()
             .map(|writer| Client::connect(attach(writer)));
         let clients: Vec<Client> = clients.collect::<Result<_, _>>()?;
-        let user = |person: &Credentials| person.user.clone();
+        let user = |device: &Credentials| device.user.clone();
         let group = Group {
             address: self.group.to_owned(),
             writers: self.writers.iter().map(user).collect(),
@@ -70,11 +70,13 @@ impl Circle<'_> {
         };
         let guest = Client::connect(attach(self.guest))?;
         let writing = async {
-            let writing = clients.iter().map(|client| self.write(client, &stop));
-            let (sent, ()) = try_join(try_join_all(writing), self.change(&stop)).await?;
+            let writing = clients
+                .iter()
+                .map(|client| self.send_until_stopped(client, &stop));
+            let (sent, ()) = try_join(try_join_all(writing), self.toggle_guest(&stop)).await?;
             // A sender does not get its own message, so that two members must send one.
             for client in &clients[..2] {
-                self.say(client, END).await?;
+                self.send_one(client, END_MARKER).await?;
             }
             anyhow::Ok(
                 sent.into_iter()
@@ -82,47 +84,48 @@ impl Circle<'_> {
                     .collect::<BTreeMap<u64, String>>(),
             )
         };
-        let ends = [1, 1].into_iter().chain(std::iter::repeat(2));
-        let listening = clients.iter().zip(ends);
-        let listening = listening.map(|(client, ends)| listen(&group, client, ends));
+        let end_markers = [1, 1].into_iter().chain(std::iter::repeat(2));
+        let listening = clients.iter().zip(end_markers);
+        let listening = listening.map(|(client, end_markers)| listen(&group, client, end_markers));
         let listening = try_join(try_join_all(listening), listen(&group, &guest, 2));
-        let (sent, (logs, guests)) = try_join(writing, listening).await?;
+        let (sent, (logs, guest_log)) = try_join(writing, listening).await?;
         for client in clients.into_iter().chain([guest]) {
             client.close().await;
         }
-        let changes = group.check(&sent, &logs, &guests)?;
+        let changes = group.check(&sent, &logs, &guest_log)?;
         ensure!(sent.len() >= MESSAGES_MIN, "only {} messages", sent.len());
         ensure!(changes >= CHANGES_MIN, "only {changes} changes");
         Ok(sent.len())
     }
 
     /// Sends messages one after the other. Returns their ids by their places.
-    async fn write(
+    async fn send_until_stopped(
         &self,
         client: &Client,
         stop: &watch::Receiver<bool>,
     ) -> Result<BTreeMap<u64, String>> {
         let mut sent = BTreeMap::new();
         while !*stop.borrow() {
-            let (place, id) = self.say(client, b"hello").await?;
-            sent.insert(place, id);
-            sleep(PAUSE).await;
+            let (seq, id) = self.send_one(client, b"hello").await?;
+            sent.insert(seq, id);
+            sleep(SEND_INTERVAL).await;
         }
         Ok(sent)
     }
 
-    async fn say(&self, client: &Client, body: &'static [u8]) -> Result<(u64, String)> {
+    async fn send_one(&self, client: &Client, body: &'static [u8]) -> Result<(u64, String)> {
         let sending = client.send(self.group, body, SendOptions::default());
-        let response = timeout(PATIENCE, async { sending.await?.await }).await;
+        let response = timeout(DELIVERY_TIMEOUT, async { sending.await?.await }).await;
         let response = response.context("a group has not accepted a message in time")??;
-        let place = response.place;
-        let place = place.with_context(|| format!("the group rejects: {:?}", response.error))?;
-        Ok((place.seq, response.id))
+        let message_ref = response.message_ref;
+        let message_ref =
+            message_ref.with_context(|| format!("the group rejects: {:?}", response.error))?;
+        Ok((message_ref.seq, response.id))
     }
 
     /// Lets the guest come and go. At the end he is a member.
-    async fn change(&self, stop: &watch::Receiver<bool>) -> Result<()> {
-        let mut chance = StdRng::seed_from_u64(self.seed);
+    async fn toggle_guest(&self, stop: &watch::Receiver<bool>) -> Result<()> {
+        let mut rng = StdRng::seed_from_u64(self.seed);
         let mut is_member = false;
         while !(*stop.borrow() && is_member) {
             is_member = !is_member;
@@ -138,31 +141,31 @@ impl Circle<'_> {
                 remove,
                 ..ChangeGroupRequest::default()
             };
-            let since = Instant::now();
+            let start = Instant::now();
             while let Err(error) = self.owner.change_group(change.clone()).await {
                 ensure!(
-                    since.elapsed() < PATIENCE,
+                    start.elapsed() < DELIVERY_TIMEOUT,
                     "cannot change the group: {error}"
                 );
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
-            sleep(Duration::from_millis(chance.random_range(CHANGE_MS))).await;
+            sleep(Duration::from_millis(rng.random_range(CHANGE_INTERVAL_MS))).await;
         }
         Ok(())
     }
 }
 
 /// Receives until so many messages have said that it is the end.
-async fn listen(group: &Group, client: &Client, mut ends: usize) -> Result<Log> {
+async fn listen(group: &Group, client: &Client, mut end_markers: usize) -> Result<Log> {
     let (mut entries, mut log) = (client.entries(), Log::default());
-    while ends > 0 {
-        let incoming = timeout(PATIENCE * 2, entries.next()).await;
+    while end_markers > 0 {
+        let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
         let incoming = incoming.context("a message of a group did not arrive")?;
         let incoming = incoming.context("a client has ended")?;
         client.ack(incoming.cursor());
         if let Incoming::Delivery(entry) | Incoming::Notice(entry) = incoming {
-            ends -= usize::from(entry.envelope.body == END);
-            group.note(&mut log, entry.envelope)?;
+            end_markers -= usize::from(entry.envelope.body == END_MARKER);
+            group.record(&mut log, entry.envelope)?;
         }
     }
     Ok(log)

@@ -9,25 +9,26 @@ use prost::Message as _;
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use roost_client::{
-    AccountClient, AttachOptions, Client, Credentials, Error, Incoming, Kind, SendOptions, file_of,
+    AccountClient, AttachOptions, Client, Credentials, Error, Incoming, Kind, SendOptions,
+    message_file,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::PATIENCE;
+use super::DELIVERY_TIMEOUT;
 use crate::test_cluster::Servers;
 
 /// Size of the largest file: several blocks, and several requests.
 const BYTES_MAX: usize = 2 << 20;
 /// Pause between two files.
-const PAUSE: Duration = Duration::from_millis(500);
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// A run with fewer files proves nothing.
 const FILES_MIN: u64 = 3;
 /// What the last message says.
-const END: &str = "end";
+const END_MARKER: &str = "end";
 
 /// Somebody who sends or saves files.
-pub struct Photographer {
+pub struct MediaUser {
     /// The device.
     pub device: Credentials,
     /// Its account.
@@ -35,21 +36,21 @@ pub struct Photographer {
 }
 
 /// The two people.
-pub struct Pictures {
+pub struct MediaWorkload {
     /// The user who sends files.
-    pub sender: Photographer,
+    pub sender: MediaUser,
     /// The user who saves them.
-    pub receiver: Photographer,
+    pub receiver: MediaUser,
     /// Seed of all random choices.
     pub seed: u64,
 }
 
-impl Pictures {
+impl MediaWorkload {
     /// Sends until `stop` is set, and returns the number of files when all are saved.
     ///
     /// # Errors
     /// When a file is lost or differs, or does not arrive in time.
-    pub async fn play(&self, servers: &Servers, stop: watch::Receiver<bool>) -> Result<u64> {
+    pub async fn run(&self, servers: &Servers, stop: watch::Receiver<bool>) -> Result<u64> {
         let directory = tempfile::tempdir()?;
         let (sending, saving) = (
             self.send(servers, directory.path(), stop),
@@ -69,20 +70,21 @@ impl Pictures {
     ) -> Result<u64> {
         let (path, to) = (directory.join("film.mp4"), &*self.receiver.device.user);
         let client = Client::connect(servers.options(&self.sender.device))?;
-        let mut chance = StdRng::seed_from_u64(self.seed);
+        let mut rng = StdRng::seed_from_u64(self.seed);
         for sent in 1.. {
             let is_last = *stop.borrow();
-            let mut content = vec![0; chance.random_range(1..=BYTES_MAX)];
-            chance.fill_bytes(&mut content);
+            let mut content = vec![0; rng.random_range(1..=BYTES_MAX)];
+            rng.fill_bytes(&mut content);
             std::fs::write(&path, content)?;
-            let uploaded = persist(async || self.sender.account.upload(&path, to, |_, _| ()).await);
+            let uploaded =
+                retry_transfer(async || self.sender.account.upload(&path, to, |_, _| ()).await);
             let mut file = uploaded.await.context("an upload")?;
             if is_last {
-                file.caption = END.to_owned();
+                file.caption = END_MARKER.to_owned();
             }
             let options = SendOptions::default().kind(Kind::File);
             let sending = client.send(to, file.encode_to_vec(), options);
-            let response = timeout(PATIENCE, async { sending.await?.await }).await;
+            let response = timeout(DELIVERY_TIMEOUT, async { sending.await?.await }).await;
             let response = response.context("a message with a file was not accepted in time")??;
             ensure!(response.error.is_none(), "rejected: {:?}", response.error);
             if is_last {
@@ -91,7 +93,7 @@ impl Pictures {
             }
             // A short run has little time for its first files.
             if sent >= FILES_MIN {
-                sleep(PAUSE).await;
+                sleep(SEND_INTERVAL).await;
             }
         }
         bail!("too many files")
@@ -102,21 +104,21 @@ impl Pictures {
         let client = Client::connect(options.attach(AttachOptions::default()))?;
         let (mut entries, mut saved) = (client.entries(), 0);
         loop {
-            let incoming = timeout(PATIENCE * 2, entries.next()).await;
+            let incoming = timeout(DELIVERY_TIMEOUT * 2, entries.next()).await;
             let incoming = incoming.context("a message with a file did not arrive")?;
             let incoming = incoming.context("a client has ended")?;
             let mut is_last = false;
             if let Incoming::Delivery(delivery) = &incoming {
-                let file = file_of(&delivery.envelope).context("a message without a file")?;
+                let file = message_file(&delivery.envelope).context("a message without a file")?;
                 let from = &delivery.envelope.from;
                 let download = async || {
                     let account = &self.receiver.account;
                     account.download(from, &file, directory, |_, _| ()).await
                 };
-                let path = persist(download).await;
+                let path = retry_transfer(download).await;
                 std::fs::remove_file(path.context("an accepted message leads to no file")?)?;
                 saved += 1;
-                is_last = file.caption == END;
+                is_last = file.caption == END_MARKER;
             }
             client.ack(incoming.cursor());
             if is_last {
@@ -129,17 +131,17 @@ impl Pictures {
 }
 
 /// Repeats a transfer that finds no server, or is rejected for the moment.
-async fn persist<T>(mut transfer: impl AsyncFnMut() -> Result<T, Error>) -> Result<T> {
-    let since = Instant::now();
+async fn retry_transfer<T>(mut transfer: impl AsyncFnMut() -> Result<T, Error>) -> Result<T> {
+    let start = Instant::now();
     loop {
-        let may_pass = |error: &Error| match error {
+        let is_transient = |error: &Error| match error {
             Error::Unreachable(_) => true,
             Error::Rejected(rejection) => rejection.retryable,
             _ => false,
         };
         match transfer().await {
-            Err(error) if may_pass(&error) && since.elapsed() < PATIENCE => {}
-            done => return Ok(done?),
+            Err(error) if is_transient(&error) && start.elapsed() < DELIVERY_TIMEOUT => {}
+            result => return Ok(result?),
         }
     }
 }

@@ -25,29 +25,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-pub use group::Circle;
-pub use media::{Photographer, Pictures};
-pub use offline_users::Absent;
+pub use group::GroupWorkload;
+pub use media::{MediaUser, MediaWorkload};
+pub use offline_users::OfflineUsers;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 pub use reader::Reader;
 use roost_client::Credentials;
-pub use sdk::Sdk;
-pub use sign_up::Newcomers;
+pub use sdk::SdkWorkload;
+pub use sign_up::SignUpWorkload;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-pub use xmpp_pair::Talkers;
+pub use xmpp_pair::XmppPair;
 
 use crate::history::History;
 use crate::test_cluster::Servers;
 
 /// Longer than any fault and the recovery from it. A message that has not arrived after this time is lost.
-const PATIENCE: Duration = Duration::from_secs(240);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// What the devices do.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct WorkloadConfig {
     /// Seed of all random choices.
     pub seed: u64,
     /// Messages that each device sends.
@@ -57,7 +57,7 @@ pub struct Plan {
     /// Number of clients that each device sends with, one after the other.
     pub clients: usize,
     /// Time limit of the whole run.
-    pub limit: Duration,
+    pub timeout: Duration,
 }
 
 /// Totals of a run.
@@ -89,21 +89,21 @@ impl Progress {
 }
 
 /// State that all devices of a workload share.
-struct Stage {
+struct SharedState {
     history: History,
     servers: Servers,
     /// Number of messages accepted for each user.
-    users: BTreeMap<String, AtomicU64>,
+    accepted_by_user: BTreeMap<String, AtomicU64>,
     senders_left: watch::Sender<usize>,
     /// Set when the senders must stop: the deadline for every device to have every message.
     stop: watch::Receiver<Option<Instant>>,
     progress: Arc<Progress>,
     deadline: Instant,
-    plan: Plan,
+    config: WorkloadConfig,
     /// Messages per second of one device. `None`: as fast as answers arrive.
     rate: Option<f64>,
     /// Whether some devices behave unusually.
-    odd: bool,
+    misbehave: bool,
 }
 
 /// Lets every device of `cast` send and receive.
@@ -113,42 +113,42 @@ struct Stage {
 pub async fn run(
     history: &History,
     servers: &Servers,
-    cast: &[Credentials],
-    plan: Plan,
+    devices: &[Credentials],
+    config: WorkloadConfig,
 ) -> Result<Totals> {
-    let (_running, stop) = watch::channel(None);
-    let stage = Stage::new(history, servers, cast, plan, stop);
-    play(Arc::new(stage), cast.to_vec()).await
+    let (_stop_tx, stop) = watch::channel(None);
+    let shared = SharedState::new(history, servers, devices, config, stop);
+    run_devices(Arc::new(shared), devices.to_vec()).await
 }
 
 /// A load that runs until it is stopped.
 #[derive(Debug)]
-pub struct Load {
+pub struct Workload {
     stop: watch::Sender<Option<Instant>>,
     progress: Arc<Progress>,
-    playing: tokio::task::JoinHandle<Result<Totals>>,
+    task: tokio::task::JoinHandle<Result<Totals>>,
 }
 
-impl Load {
+impl Workload {
     /// Starts the load with `rate` messages per second of all devices together. `None`: as many as the cluster accepts.
     #[must_use]
     pub fn start(
         history: &History,
         servers: &Servers,
-        cast: &[Credentials],
-        plan: Plan,
+        devices: &[Credentials],
+        config: WorkloadConfig,
         rate: Option<f64>,
     ) -> Self {
         let (stop, stopped) = watch::channel(None);
-        let mut stage = Stage::new(history, servers, cast, plan, stopped);
-        stage.rate = rate.map(|rate| rate / cast.len() as f64);
-        stage.odd = true;
-        let progress = Arc::clone(&stage.progress);
-        let playing = tokio::spawn(play(Arc::new(stage), cast.to_vec()));
+        let mut shared = SharedState::new(history, servers, devices, config, stopped);
+        shared.rate = rate.map(|rate| rate / devices.len() as f64);
+        shared.misbehave = true;
+        let progress = Arc::clone(&shared.progress);
+        let task = tokio::spawn(run_devices(Arc::new(shared), devices.to_vec()));
         Self {
             stop,
             progress,
-            playing,
+            task,
         }
     }
 
@@ -161,82 +161,85 @@ impl Load {
     /// Whether the load has ended by itself, which happens only after a failure.
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        self.playing.is_finished()
+        self.task.is_finished()
     }
 
     /// Stops the senders and waits until every device has every message, at most for `limit`.
     ///
     /// # Errors
     /// As [`run`].
-    pub async fn finish(self, limit: Duration) -> Result<Totals> {
-        self.stop.send_replace(Some(Instant::now() + limit));
-        self.playing.await?
+    pub async fn finish(self, timeout: Duration) -> Result<Totals> {
+        self.stop.send_replace(Some(Instant::now() + timeout));
+        self.task.await?
     }
 }
 
-async fn play(stage: Arc<Stage>, cast: Vec<Credentials>) -> Result<Totals> {
+async fn run_devices(shared: Arc<SharedState>, devices: Vec<Credentials>) -> Result<Totals> {
     let mut tasks: JoinSet<Result<u64>> = JoinSet::new();
-    for (index, device) in (0..).zip(cast) {
-        let (own, sending) = (Arc::clone(&stage), device.clone());
-        tasks.spawn(async move { sender::play(&own, index, &sending).await });
-        let own = Arc::clone(&stage);
-        tasks.spawn(async move { receiver::play(&own, index, &device).await });
+    for (index, device) in (0..).zip(devices) {
+        let (task_state, sender_device) = (Arc::clone(&shared), device.clone());
+        tasks.spawn(async move { sender::run(&task_state, index, &sender_device).await });
+        let task_state = Arc::clone(&shared);
+        tasks.spawn(async move { receiver::run(&task_state, index, &device).await });
     }
-    let (mut received, mut too_late) = (0, None);
-    while let Some(ended) = tasks.join_next().await {
-        let ended = ended.map_err(|error| anyhow!("a client's task died: {error}"))?;
-        match ended.with_context(|| format!("seed {}", stage.plan.seed)) {
-            Ok(more) => received += more,
+    let (mut received, mut deadline_error) = (0, None);
+    while let Some(result) = tasks.join_next().await {
+        let result = result.map_err(|error| anyhow!("a client's task died: {error}"))?;
+        match result.with_context(|| format!("seed {}", shared.config.seed)) {
+            Ok(count) => received += count,
             // The other devices must still record what they have not received.
-            Err(error) if stage.left().is_zero() => drop(too_late.get_or_insert(error)),
+            Err(error) if shared.time_left().is_zero() => drop(deadline_error.get_or_insert(error)),
             // The first failure ends the run, because the messages of that client would never be complete.
             Err(error) => return Err(error),
         }
     }
-    if let Some(error) = too_late {
+    if let Some(error) = deadline_error {
         return Err(error);
     }
-    let accepted = stage.users.values().map(|user| user.load(Ordering::SeqCst));
+    let accepted = shared
+        .accepted_by_user
+        .values()
+        .map(|user| user.load(Ordering::SeqCst));
     Ok(Totals {
         accepted: accepted.sum(),
         received,
     })
 }
 
-impl Stage {
+impl SharedState {
     fn new(
         history: &History,
         servers: &Servers,
-        cast: &[Credentials],
-        plan: Plan,
+        devices: &[Credentials],
+        config: WorkloadConfig,
         stop: watch::Receiver<Option<Instant>>,
     ) -> Self {
         Self {
             history: history.clone(),
             servers: servers.clone(),
-            users: cast
+            accepted_by_user: devices
                 .iter()
                 .map(|device| (device.user.clone(), AtomicU64::new(0)))
                 .collect(),
-            senders_left: watch::Sender::new(cast.len()),
+            senders_left: watch::Sender::new(devices.len()),
             stop,
             progress: Arc::default(),
-            deadline: Instant::now() + plan.limit,
-            plan,
+            deadline: Instant::now() + config.timeout,
+            config,
             rate: None,
-            odd: false,
+            misbehave: false,
         }
     }
 
-    fn chance(&self, role: u64, index: u64) -> StdRng {
-        StdRng::seed_from_u64(self.plan.seed ^ (role << 32) ^ index)
+    fn rng(&self, role: u64, index: u64) -> StdRng {
+        StdRng::seed_from_u64(self.config.seed ^ (role << 32) ^ index)
     }
 
     fn deadline(&self) -> Instant {
         self.stop.borrow().unwrap_or(self.deadline)
     }
 
-    fn left(&self) -> Duration {
+    fn time_left(&self) -> Duration {
         self.deadline().saturating_duration_since(Instant::now())
     }
 
@@ -245,6 +248,6 @@ impl Stage {
     }
 
     fn accepted_for(&self, user: &str) -> u64 {
-        self.users[user].load(Ordering::SeqCst)
+        self.accepted_by_user[user].load(Ordering::SeqCst)
     }
 }

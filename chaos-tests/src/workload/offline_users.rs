@@ -8,28 +8,28 @@ use roost_client::{Code, Credentials, Cursor, Incoming, Status};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::PATIENCE;
+use super::DELIVERY_TIMEOUT;
 use crate::history::History;
-use crate::recording_client::{Witness, drained};
+use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::Servers;
 
 /// Number of expiring messages, and their time to live.
-const EXPIRING: usize = 20;
+const EXPIRING_MESSAGES: usize = 20;
 const EXPIRING_TTL: Duration = Duration::from_secs(2);
 /// Messages beyond a sender's share of a queue. The share is between a half and five eighths of the queue.
-const BEYOND: usize = 50;
+const EXCESS_MESSAGES: usize = 50;
 /// Pause before a queue is filled again.
-const HOARDING_PAUSE: Duration = Duration::from_secs(60);
+const REFILL_DELAY: Duration = Duration::from_secs(60);
 /// Number of entries between two acknowledgements.
-const ACK_EVERY: usize = 100;
+const ACK_INTERVAL_ENTRIES: usize = 100;
 /// Maximum number of messages in flight.
 const PIPELINE: usize = 500;
 /// After a silence of this length, no more entries are expected.
-const SILENCE: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Two offline users, and a sender who writes to them.
 #[derive(Debug)]
-pub struct Absent<'a> {
+pub struct OfflineUsers<'a> {
     /// The history of the clients.
     pub history: &'a History,
     /// The nodes.
@@ -37,30 +37,30 @@ pub struct Absent<'a> {
     /// The sender.
     pub writer: &'a Credentials,
     /// The user whose messages expire.
-    pub forgetful: &'a Credentials,
+    pub expiring_user: &'a Credentials,
     /// The user whose queue one sender fills as far as allowed.
-    pub hoarder: &'a Credentials,
+    pub full_queue_user: &'a Credentials,
     /// Bound of a queue, in entries.
     pub entries_max: usize,
     /// Limit for each wait.
-    pub limit: Duration,
+    pub timeout: Duration,
 }
 
-impl Absent<'_> {
+impl OfflineUsers<'_> {
     /// Repeats until `stop` is set: fills the sender's share of one queue, and lets messages in the other queue expire until
     /// the sender is told. At the end both users come online and receive the rest.
     ///
     /// # Errors
     /// When an answer is wrong, or does not arrive in time.
-    pub async fn play(&self, stop: watch::Receiver<bool>) -> Result<()> {
+    pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<()> {
         futures::try_join!(
             async {
-                self.hoard(stop.clone())
+                self.run_full_queue(stop.clone())
                     .await
                     .context("the user with the full queue")
             },
             async {
-                self.forget(stop.clone())
+                self.run_expiry(stop.clone())
                     .await
                     .context("the user whose messages expire")
             }
@@ -68,43 +68,43 @@ impl Absent<'_> {
         Ok(())
     }
 
-    async fn hoard(&self, mut stop: watch::Receiver<bool>) -> Result<()> {
+    async fn run_full_queue(&self, mut stop: watch::Receiver<bool>) -> Result<()> {
         let mut round = 0;
         while !*stop.borrow() {
-            let writer = self.write()?;
+            let writer = self.connect_writer()?;
             let accepted = self.fill(&writer, round).await?;
             writer.close().await;
-            self.collect(self.hoarder, accepted).await?;
+            self.drain(self.full_queue_user, accepted).await?;
             round += 1;
             // The sender of `stop` lives longer than this wait.
-            let _ = timeout(HOARDING_PAUSE, stop.wait_for(|stop| *stop)).await;
+            let _ = timeout(REFILL_DELAY, stop.wait_for(|stop| *stop)).await;
         }
         Ok(())
     }
 
-    async fn forget(&self, stop: watch::Receiver<bool>) -> Result<()> {
-        let writer = self.write()?;
+    async fn run_expiry(&self, stop: watch::Receiver<bool>) -> Result<()> {
+        let writer = self.connect_writer()?;
         let mut round = 0;
         while !*stop.borrow() {
             self.expire(&writer, round).await?;
             round += 1;
         }
-        writer.settled();
+        writer.record_settled();
         writer.close().await;
-        self.collect(self.forgetful, 0).await
+        self.drain(self.expiring_user, 0).await
     }
 
-    fn write(&self) -> Result<Witness> {
+    fn connect_writer(&self) -> Result<RecordingClient> {
         let options = self.servers.options(self.writer);
-        Witness::connect(self.history, options.watch())
+        RecordingClient::connect(self.history, options.watch())
     }
 
-    async fn fill(&self, writer: &Witness, round: usize) -> Result<usize> {
+    async fn fill(&self, writer: &RecordingClient, round: usize) -> Result<usize> {
         let (mut pending, mut responses) = (FuturesUnordered::new(), Vec::new());
-        for number in 0..self.entries_max * 5 / 8 + BEYOND {
+        for number in 0..self.entries_max * 5 / 8 + EXCESS_MESSAGES {
             let id = format!("full-{round}-{number}");
-            let sent = writer.send(&self.hoarder.user, &id, vec![1; 32], None);
-            pending.push(writer.answer(sent.await?, self.limit));
+            let sent = writer.send(&self.full_queue_user.user, &id, vec![1; 32], None);
+            pending.push(writer.wait_response(sent.await?, self.timeout));
             if pending.len() >= PIPELINE {
                 responses.extend(pending.next().await.transpose()?);
             }
@@ -128,52 +128,59 @@ impl Absent<'_> {
         Ok(accepted)
     }
 
-    async fn expire(&self, writer: &Witness, round: usize) -> Result<()> {
+    async fn expire(&self, writer: &RecordingClient, round: usize) -> Result<()> {
         let mut responses = Vec::new();
-        for number in 0..EXPIRING {
+        for number in 0..EXPIRING_MESSAGES {
             let id = format!("expiring-{round}-{number}");
             let ttl = Some(EXPIRING_TTL);
             let sent = writer
-                .send(&self.forgetful.user, &id, vec![2; 32], ttl)
+                .send(&self.expiring_user.user, &id, vec![2; 32], ttl)
                 .await?;
-            responses.push(writer.answer(sent, self.limit).await?);
+            responses.push(writer.wait_response(sent, self.timeout).await?);
         }
         for response in &responses {
-            let told = writer
-                .wait_status(response, Status::Expired, self.limit)
+            let receipt = writer
+                .wait_status(response, Status::Expired, self.timeout)
                 .await?;
             ensure!(
-                told.status == Status::Expired,
+                receipt.status == Status::Expired,
                 "{} is {:?}, not expired",
-                told.id,
-                told.status
+                receipt.id,
+                receipt.status
             );
         }
         Ok(())
     }
 
     /// Receives and acknowledges everything in the queue.
-    async fn collect(&self, device: &Credentials, wanted: usize) -> Result<()> {
-        let listener = Witness::listen(self.history, self.servers.options(device), None)?;
-        let (mut came, mut last) = (0, None::<Cursor>);
+    async fn drain(&self, device: &Credentials, expected: usize) -> Result<()> {
+        let listener = RecordingClient::listen(self.history, self.servers.options(device), None)?;
+        let (mut received, mut last) = (0, None::<Cursor>);
         loop {
             // An expired range is reported in any number of pieces, so only a silence shows that it is complete.
-            let patience = if came < wanted { PATIENCE } else { SILENCE };
-            let Ok(Some(incoming)) = timeout(patience, listener.next()).await else {
+            let max_wait = if received < expected {
+                DELIVERY_TIMEOUT
+            } else {
+                IDLE_TIMEOUT
+            };
+            let Ok(Some(incoming)) = timeout(max_wait, listener.next()).await else {
                 break;
             };
-            came += usize::from(matches!(incoming, Incoming::Delivery(_)));
+            received += usize::from(matches!(incoming, Incoming::Delivery(_)));
             last = Some(incoming.cursor());
-            if came.is_multiple_of(ACK_EVERY) {
-                listener.ack_soon(incoming.cursor());
+            if received.is_multiple_of(ACK_INTERVAL_ENTRIES) {
+                listener.ack_no_wait(incoming.cursor());
             }
         }
         if let Some(last) = last {
-            listener.ack(last, self.limit).await?;
+            listener.ack(last, self.timeout).await?;
         }
         listener.close().await;
-        drained(self.history, device);
-        ensure!(came >= wanted, "only {came} of {wanted} entries arrived");
+        record_drained(self.history, device);
+        ensure!(
+            received >= expected,
+            "only {received} of {expected} entries arrived"
+        );
         Ok(())
     }
 }

@@ -7,13 +7,13 @@ use roost_client::{Credentials, Incoming, Status};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::PATIENCE;
+use super::DELIVERY_TIMEOUT;
 use crate::history::History;
-use crate::recording_client::{Witness, drained};
+use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::Servers;
 
 /// Pause between two messages.
-const PAUSE: Duration = Duration::from_millis(100);
+const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One message after the other. Each is read before the next is sent.
 #[derive(Debug)]
@@ -27,13 +27,13 @@ pub struct Reader<'a> {
     /// The user who reads.
     pub reader: &'a Credentials,
     /// Limit for each step.
-    pub limit: Duration,
+    pub timeout: Duration,
 }
 
 impl Reader<'_> {
-    async fn next(&self, reader: &Witness) -> Result<Option<Incoming>> {
-        let next = timeout(PATIENCE, reader.next()).await;
-        next.inspect_err(|_| drained(self.history, self.reader))
+    async fn next_incoming(&self, reader: &RecordingClient) -> Result<Option<Incoming>> {
+        let next = timeout(DELIVERY_TIMEOUT, reader.next()).await;
+        next.inspect_err(|_| record_drained(self.history, self.reader))
             .context("an accepted message did not arrive at the reader")
     }
 
@@ -41,35 +41,37 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// When a message does not arrive, or the sender is not told in time that it was read.
-    pub async fn play(&self, stop: watch::Receiver<bool>) -> Result<()> {
-        let writer = Witness::connect(self.history, self.servers.options(self.writer).watch())?;
-        let reader = Witness::listen(self.history, self.servers.options(self.reader), None)?;
+    pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<()> {
+        let writer =
+            RecordingClient::connect(self.history, self.servers.options(self.writer).watch())?;
+        let reader =
+            RecordingClient::listen(self.history, self.servers.options(self.reader), None)?;
         let mut number = 0;
         while !*stop.borrow() {
             number += 1;
             let id = format!("read-{number}");
             let sent = writer.send(&self.reader.user, &id, vec![3; 32], None);
-            let response = writer.answer(sent.await?, self.limit).await?;
-            let place = response
-                .place
+            let response = writer.wait_response(sent.await?, self.timeout).await?;
+            let message_ref = response
+                .message_ref
                 .with_context(|| format!("{id} was rejected"))?;
-            while let Some(incoming) = self.next(&reader).await? {
+            while let Some(incoming) = self.next_incoming(&reader).await? {
                 let cursor = incoming.cursor();
-                if matches!(incoming, Incoming::Delivery(_)) && cursor >= place {
-                    reader.ack(cursor, self.limit).await?;
+                if matches!(incoming, Incoming::Delivery(_)) && cursor >= message_ref {
+                    reader.ack(cursor, self.timeout).await?;
                     let from = &self.writer.user;
-                    reader.mark_read(from, cursor, self.limit).await?;
+                    reader.mark_read(from, cursor, self.timeout).await?;
                     break;
                 }
             }
-            let told = writer.wait_status(&response, Status::Read, self.limit);
-            told.await?;
-            sleep(PAUSE).await;
+            let receipt = writer.wait_status(&response, Status::Read, self.timeout);
+            receipt.await?;
+            sleep(SEND_INTERVAL).await;
         }
-        writer.settled();
+        writer.record_settled();
         writer.close().await;
         reader.close().await;
-        drained(self.history, self.reader);
+        record_drained(self.history, self.reader);
         Ok(())
     }
 }

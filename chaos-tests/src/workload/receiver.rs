@@ -11,26 +11,26 @@ use rand::rngs::StdRng;
 use roost_client::{AttachOptions, Credentials, Cursor, Incoming};
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::Stage;
-use crate::recording_client::{Witness, drained};
+use super::SharedState;
+use crate::recording_client::{RecordingClient, record_drained};
 
 /// Maximum number of entries that a device receives before it goes offline.
-const TURN_ENTRIES_MAX: usize = 100;
+const SESSION_ENTRIES_MAX: usize = 100;
 /// The same in a load.
-const LOAD_TURN_ENTRIES_MAX: usize = 1_000;
+const CONTINUOUS_SESSION_ENTRIES_MAX: usize = 1_000;
 /// A device goes offline after a silence of this length.
-const TURN_IDLE: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limit for the first entry, which may take several round trips of up to 400 ms on bad links.
-const FIRST_PATIENCE: Duration = Duration::from_secs(3);
+const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Window of a slow reader, in entries, and its pause after each entry.
 const SLOW_WINDOW: u32 = 8;
-const SLOW_PAUSE: Duration = Duration::from_millis(4);
+const SLOW_DELAY: Duration = Duration::from_millis(4);
 /// Entries that a slow reader receives in one turn.
 const SLOW_ENTRIES: usize = 50;
 
 /// What a device keeps while it is offline.
 #[derive(Default)]
-struct Kept {
+struct DeviceState {
     cursor: Option<Cursor>,
     seen: BTreeSet<Cursor>,
     /// The last cursor whose acknowledgement was committed.
@@ -38,22 +38,22 @@ struct Kept {
 }
 
 /// Receives until everything has arrived and is acknowledged. Returns the number of entries.
-pub(super) async fn play(stage: &Stage, index: u64, device: &Credentials) -> Result<u64> {
-    let mut chance = stage.chance(2, index);
-    let mut kept = Kept::default();
+pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) -> Result<u64> {
+    let mut rng = shared.rng(2, index);
+    let mut state = DeviceState::default();
     let mut result = Ok(());
-    while result.is_ok() && !(complete(stage, device, &kept) && kept.acked >= kept.cursor) {
-        result = turn(stage, &mut chance, device, &mut kept).await;
-        if stage.left().is_zero() {
+    while result.is_ok() && !(is_complete(shared, device, &state) && state.acked >= state.cursor) {
+        result = run_session(shared, &mut rng, device, &mut state).await;
+        if shared.time_left().is_zero() {
             break;
         }
     }
     // After a failure the device has not received everything that could arrive. At the deadline the history must show what
     // is missing.
-    if result.is_ok() || stage.left().is_zero() {
-        drained(&stage.history, device);
+    if result.is_ok() || shared.time_left().is_zero() {
+        record_drained(&shared.history, device);
     }
-    let (received, accepted) = (kept.seen.len() as u64, stage.accepted_for(&device.user));
+    let (received, accepted) = (state.seen.len() as u64, shared.accepted_for(&device.user));
     result.with_context(|| format!("device {} of {}", device.device, device.user))?;
     if received < accepted {
         bail!(
@@ -65,27 +65,28 @@ pub(super) async fn play(stage: &Stage, index: u64, device: &Credentials) -> Res
     Ok(received)
 }
 
-fn complete(stage: &Stage, device: &Credentials, kept: &Kept) -> bool {
-    *stage.senders_left.borrow() == 0 && kept.seen.len() as u64 >= stage.accepted_for(&device.user)
+fn is_complete(shared: &SharedState, device: &Credentials, state: &DeviceState) -> bool {
+    *shared.senders_left.borrow() == 0
+        && state.seen.len() as u64 >= shared.accepted_for(&device.user)
 }
 
 /// Online for some entries, then offline. May leave entries unacknowledged, but only if new ones arrived.
-async fn turn(
-    stage: &Stage,
-    chance: &mut StdRng,
+async fn run_session(
+    shared: &SharedState,
+    rng: &mut StdRng,
     device: &Credentials,
-    kept: &mut Kept,
+    state: &mut DeviceState,
 ) -> Result<()> {
-    let cursor = kept.cursor.filter(|_| chance.random_bool(0.5));
-    let slow = stage.odd && chance.random_bool(0.1);
-    let quota = match (stage.odd, slow) {
+    let cursor = state.cursor.filter(|_| rng.random_bool(0.5));
+    let is_slow = shared.misbehave && rng.random_bool(0.1);
+    let quota = match (shared.misbehave, is_slow) {
         (_, true) => SLOW_ENTRIES,
-        (true, false) => chance.random_range(1..=LOAD_TURN_ENTRIES_MAX),
-        (false, false) => chance.random_range(1..=TURN_ENTRIES_MAX),
+        (true, false) => rng.random_range(1..=CONTINUOUS_SESSION_ENTRIES_MAX),
+        (false, false) => rng.random_range(1..=SESSION_ENTRIES_MAX),
     };
     let attach = AttachOptions {
         cursor,
-        ..if slow {
+        ..if is_slow {
             AttachOptions {
                 window_entries: SLOW_WINDOW,
                 ..AttachOptions::default()
@@ -94,71 +95,71 @@ async fn turn(
             AttachOptions::default()
         }
     };
-    let witness = Witness::attach(&stage.history, stage.servers.options(device), attach)?;
-    let before = kept.seen.len();
+    let client = RecordingClient::attach(&shared.history, shared.servers.options(device), attach)?;
+    let before = state.seen.len();
     // The server rejects an acknowledgement beyond what it has delivered in this session.
-    let mut handed = cursor;
-    let mut patience = FIRST_PATIENCE;
+    let mut last_delivered = cursor;
+    let mut max_wait = FIRST_ENTRY_TIMEOUT;
     for _ in 0..quota {
-        let next = next(stage, &witness, device, kept, handed, patience);
+        let next = next_incoming(shared, &client, device, state, last_delivered, max_wait);
         let Some(incoming) = next.await else {
             break;
         };
-        patience = TURN_IDLE;
+        max_wait = IDLE_TIMEOUT;
         let cursor = incoming.cursor();
         if matches!(incoming, Incoming::Delivery(_)) {
-            kept.seen.insert(cursor);
-            stage.progress.delivered.fetch_add(1, Ordering::SeqCst);
+            state.seen.insert(cursor);
+            shared.progress.delivered.fetch_add(1, Ordering::SeqCst);
         }
-        kept.cursor = kept.cursor.max(Some(cursor));
-        handed = handed.max(Some(cursor));
-        if slow {
-            sleep(SLOW_PAUSE).await;
+        state.cursor = state.cursor.max(Some(cursor));
+        last_delivered = last_delivered.max(Some(cursor));
+        if is_slow {
+            sleep(SLOW_DELAY).await;
         }
         // A slow reader must acknowledge often, because its window is small. Others must do so now and then.
-        if slow || chance.random_bool(0.1) {
-            witness.ack_soon(cursor);
+        if is_slow || rng.random_bool(0.1) {
+            client.ack_no_wait(cursor);
         }
     }
-    let news = kept.seen.len() > before;
-    if stage.odd && news && chance.random_bool(0.2) {
+    let has_new = state.seen.len() > before;
+    if shared.misbehave && has_new && rng.random_bool(0.2) {
         // The client dies: its outstanding acknowledgements are lost.
-        drop(witness);
+        drop(client);
         return Ok(());
     }
-    let leave_some = news && chance.random_bool(0.3);
-    if let (false, Some(cursor)) = (leave_some, handed) {
-        witness.ack(cursor, stage.left()).await?;
-        kept.acked = kept.acked.max(Some(cursor));
+    let skip_final_ack = has_new && rng.random_bool(0.3);
+    if let (false, Some(cursor)) = (skip_final_ack, last_delivered) {
+        client.ack(cursor, shared.time_left()).await?;
+        state.acked = state.acked.max(Some(cursor));
     }
-    witness.close().await;
+    client.close().await;
     Ok(())
 }
 
 /// The next item. `None` if none arrives within `patience`, or if nothing is missing after `handed`, the last entry of this
 /// session.
-async fn next(
-    stage: &Stage,
-    witness: &Witness,
+async fn next_incoming(
+    shared: &SharedState,
+    client: &RecordingClient,
     device: &Credentials,
-    kept: &Kept,
-    handed: Option<Cursor>,
-    patience: Duration,
+    state: &DeviceState,
+    last_delivered: Option<Cursor>,
+    max_wait: Duration,
 ) -> Option<Incoming> {
-    let mut senders_left = stage.senders_left.subscribe();
+    let mut senders_left = shared.senders_left.subscribe();
     let finished = async {
         // The sender of the watch lives as long as the stage.
         let _ = senders_left.wait_for(|left| *left == 0).await;
-        if !complete(stage, device, kept) || handed < kept.cursor {
+        if !is_complete(shared, device, state) || last_delivered < state.cursor {
             std::future::pending::<()>().await;
         }
     };
-    let taken = async {
+    let received = async {
         tokio::select! {
             biased;
-            incoming = timeout(patience, witness.next()) => incoming.ok().flatten(),
+            incoming = timeout(max_wait, client.next()) => incoming.ok().flatten(),
             () = finished => None,
         }
     };
-    timeout_at(stage.deadline(), taken).await.ok().flatten()
+    timeout_at(shared.deadline(), received).await.ok().flatten()
 }

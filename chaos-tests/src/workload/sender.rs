@@ -12,47 +12,55 @@ use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use roost_client::{Answer, Credentials, Status};
+use roost_client::{Credentials, SendResult, Status};
 use tokio::time::{Instant, sleep_until};
 
-use super::Stage;
-use crate::recording_client::Witness;
+use super::SharedState;
+use crate::recording_client::RecordingClient;
 
 /// Maximum length of a body, in bytes.
 const BODY_BYTES_MAX: usize = 200;
 /// Maximum number of recipients of one device in a load.
-const FRIENDS_MAX: usize = 4;
+const RECIPIENTS_MAX: usize = 4;
 /// Maximum number of messages of one client in a load, before the next client replaces it.
 const CLIENT_MESSAGES_MAX: usize = 1_500;
 /// Share of the messages in a load that are sent again after they were accepted.
-const AGAIN: f64 = 0.01;
+const RESEND_PROBABILITY: f64 = 0.01;
 
 /// Sends all messages. Returns 0, the number of received entries.
-pub(super) async fn play(stage: &Stage, index: u64, device: &Credentials) -> Result<u64> {
-    let result = send_all(stage, index, device).await;
-    stage.senders_left.send_modify(|left| *left -= 1);
+pub(super) async fn run(shared: &SharedState, index: u64, device: &Credentials) -> Result<u64> {
+    let result = send_all(shared, index, device).await;
+    shared.senders_left.send_modify(|remaining| *remaining -= 1);
     result.with_context(|| format!("device {} of {}", device.device, device.user))?;
     Ok(0)
 }
 
-async fn send_all(stage: &Stage, index: u64, device: &Credentials) -> Result<()> {
-    let mut chance = stage.chance(1, index);
-    let plan = stage.plan;
-    let friends = friends(stage, device);
+async fn send_all(shared: &SharedState, index: u64, device: &Credentials) -> Result<()> {
+    let mut rng = shared.rng(1, index);
+    let config = shared.config;
+    let recipients = choose_recipients(shared, device);
     let mut settling = FuturesUnordered::new();
-    for client in 0..plan.clients {
-        if stage.is_stopped() {
+    for client in 0..config.clients {
+        if shared.is_stopped() {
             break;
         }
-        let witness = Witness::connect(&stage.history, stage.servers.options(device).watch())?;
-        let share = if stage.odd {
-            chance.random_range(1..=CLIENT_MESSAGES_MAX)
+        let recording_client =
+            RecordingClient::connect(&shared.history, shared.servers.options(device).watch())?;
+        let share = if shared.misbehave {
+            rng.random_range(1..=CLIENT_MESSAGES_MAX)
         } else {
-            plan.messages / plan.clients
+            config.messages / config.clients
         };
-        let seed = chance.random();
+        let seed = rng.random();
         let responses = {
-            let mut sent = pin!(pipeline(stage, &witness, seed, &friends, client, share));
+            let mut sent = pin!(send_pipelined(
+                shared,
+                &recording_client,
+                seed,
+                &recipients,
+                client,
+                share
+            ));
             loop {
                 tokio::select! {
                     responses = &mut sent => break responses?,
@@ -60,17 +68,17 @@ async fn send_all(stage: &Stage, index: u64, device: &Credentials) -> Result<()>
                 }
             }
         };
-        let settles = chance.random_bool(0.5);
-        let end = async move {
-            if settles {
-                settle(stage, &witness, &responses).await?;
+        let should_wait = rng.random_bool(0.5);
+        let shutdown = async move {
+            if should_wait {
+                wait_for_receipts(shared, &recording_client, &responses).await?;
             }
-            witness.close().await;
+            recording_client.close().await;
             anyhow::Ok(())
         };
         // In a load the next client does not wait for the ticks of this client, which may need a shard that is down.
-        settling.push(end);
-        if !stage.odd {
+        settling.push(shutdown);
+        if !shared.misbehave {
             settling.next().await.transpose()?;
         }
     }
@@ -82,114 +90,122 @@ async fn send_all(stage: &Stage, index: u64, device: &Credentials) -> Result<()>
 
 /// The recipients of a device: in a load its neighbours in the list of users, so that conversations go both ways; otherwise
 /// all.
-fn friends(stage: &Stage, device: &Credentials) -> Vec<String> {
-    let mut others: Vec<String> = stage.users.keys().cloned().collect();
-    let own = others.iter().position(|user| *user == device.user);
-    if let Some(own) = own {
-        others.rotate_left(own);
+fn choose_recipients(shared: &SharedState, device: &Credentials) -> Vec<String> {
+    let mut others: Vec<String> = shared.accepted_by_user.keys().cloned().collect();
+    let own_index = others.iter().position(|user| *user == device.user);
+    if let Some(own_index) = own_index {
+        others.rotate_left(own_index);
         others.remove(0);
     }
-    if stage.odd && others.len() > FRIENDS_MAX {
-        let far = others.split_off(others.len() - FRIENDS_MAX / 2);
-        others.truncate(FRIENDS_MAX / 2);
-        others.extend(far);
+    if shared.misbehave && others.len() > RECIPIENTS_MAX {
+        let preceding = others.split_off(others.len() - RECIPIENTS_MAX / 2);
+        others.truncate(RECIPIENTS_MAX / 2);
+        others.extend(preceding);
     }
     others
 }
 
 /// Sends `count` messages to random recipients, and returns the answers to the accepted ones.
-async fn pipeline(
-    stage: &Stage,
-    witness: &Witness,
+async fn send_pipelined(
+    shared: &SharedState,
+    recording_client: &RecordingClient,
     seed: u64,
-    friends: &[String],
+    recipients: &[String],
     client: usize,
     count: usize,
-) -> Result<Vec<Answer>> {
-    let mut chance = StdRng::seed_from_u64(seed);
+) -> Result<Vec<SendResult>> {
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut responses = Vec::new();
-    let mut under_way = FuturesUnordered::new();
-    let mut open: BTreeMap<&str, usize> = BTreeMap::new();
-    let share = (stage.plan.pipeline / friends.len()).max(1);
+    let mut in_flight = FuturesUnordered::new();
+    let mut pending: BTreeMap<&str, usize> = BTreeMap::new();
+    let share = (shared.config.pipeline / recipients.len()).max(1);
     let mut next_at = Instant::now();
     let mut number = 0;
-    while number < count && !stage.is_stopped() {
-        let with_room: Vec<&str> = friends
+    while number < count && !shared.is_stopped() {
+        let available: Vec<&str> = recipients
             .iter()
             .map(String::as_str)
-            .filter(|to| open.get(to).is_none_or(|open| *open < share))
+            .filter(|to| pending.get(to).is_none_or(|pending| *pending < share))
             .collect();
-        let may_send = !with_room.is_empty();
+        let may_send = !available.is_empty();
         tokio::select! {
-            Some((to, response)) = under_way.next() => {
-                *open.entry(to).or_default() -= 1;
-                responses.extend(kept(stage, response?)?);
+            Some((to, response)) = in_flight.next() => {
+                *pending.entry(to).or_default() -= 1;
+                responses.extend(count_accepted(shared, response?)?);
             }
             () = sleep_until(next_at), if may_send => {
-                let to = with_room[chance.random_range(0..with_room.len())];
-                let mut body = vec![0; chance.random_range(1..=BODY_BYTES_MAX)];
-                chance.fill(&mut body[..]);
-                let again = stage.odd && chance.random_bool(AGAIN);
+                let to = available[rng.random_range(0..available.len())];
+                let mut body = vec![0; rng.random_range(1..=BODY_BYTES_MAX)];
+                rng.fill(&mut body[..]);
+                let resend = shared.misbehave && rng.random_bool(RESEND_PROBABILITY);
                 let id = format!("{client}-{number}");
-                *open.entry(to).or_default() += 1;
-                under_way.push(async move { (to, send(stage, witness, to, &id, body, again).await) });
+                *pending.entry(to).or_default() += 1;
+                in_flight.push(async move { (to, send(shared, recording_client, to, &id, body, resend).await) });
                 number += 1;
-                next_at = later(stage, next_at);
+                next_at = next_send_time(shared, next_at);
             }
         }
     }
-    while let Some((_, response)) = under_way.next().await {
-        responses.extend(kept(stage, response?)?);
+    while let Some((_, response)) = in_flight.next().await {
+        responses.extend(count_accepted(shared, response?)?);
     }
     Ok(responses)
 }
 
 /// When to send the next message. Messages that were delayed are not made up for.
-fn later(stage: &Stage, at: Instant) -> Instant {
+fn next_send_time(shared: &SharedState, at: Instant) -> Instant {
     let now = Instant::now();
-    match stage.rate {
+    match shared.rate {
         Some(rate) => (at + Duration::from_secs_f64(1.0 / rate)).max(now),
         None => now,
     }
 }
 
 async fn send(
-    stage: &Stage,
-    witness: &Witness,
+    shared: &SharedState,
+    recording_client: &RecordingClient,
     to: &str,
     id: &str,
     body: Vec<u8>,
-    again: bool,
-) -> Result<Answer> {
-    let pending = witness.send(to, id, body.clone(), None).await?;
-    let response = witness.answer(pending, stage.left()).await?;
-    if again && response.is_accepted() {
-        let pending = witness.send(to, id, body, None).await?;
-        let repeated = witness.answer(pending, stage.left()).await?;
+    resend: bool,
+) -> Result<SendResult> {
+    let pending = recording_client.send(to, id, body.clone(), None).await?;
+    let response = recording_client
+        .wait_response(pending, shared.time_left())
+        .await?;
+    if resend && response.is_accepted() {
+        let pending = recording_client.send(to, id, body, None).await?;
+        let repeated = recording_client
+            .wait_response(pending, shared.time_left())
+            .await?;
         ensure!(
-            repeated.place == response.place,
+            repeated.message_ref == response.message_ref,
             "{id} was sent again and got the place {:?} instead of {:?}",
-            repeated.place,
-            response.place
+            repeated.message_ref,
+            response.message_ref
         );
     }
     Ok(response)
 }
 
-fn kept(stage: &Stage, response: Answer) -> Result<Option<Answer>> {
+fn count_accepted(shared: &SharedState, response: SendResult) -> Result<Option<SendResult>> {
     if !response.is_accepted() {
         bail!("{} was rejected: {:?}", response.id, response.error);
     }
-    stage.users[response.to.as_str()].fetch_add(1, Ordering::SeqCst);
-    stage.progress.accepted.fetch_add(1, Ordering::SeqCst);
+    shared.accepted_by_user[response.to.as_str()].fetch_add(1, Ordering::SeqCst);
+    shared.progress.accepted.fetch_add(1, Ordering::SeqCst);
     Ok(Some(response))
 }
 
-async fn settle(stage: &Stage, witness: &Witness, responses: &[Answer]) -> Result<()> {
-    let waits = responses
-        .iter()
-        .map(|response| witness.wait_status(response, Status::Delivered, stage.left()));
+async fn wait_for_receipts(
+    shared: &SharedState,
+    recording_client: &RecordingClient,
+    responses: &[SendResult],
+) -> Result<()> {
+    let waits = responses.iter().map(|response| {
+        recording_client.wait_status(response, Status::Delivered, shared.time_left())
+    });
     try_join_all(waits).await?;
-    witness.settled();
+    recording_client.record_settled();
     Ok(())
 }

@@ -10,18 +10,18 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::accounts::{Accounts, PinRequest};
-use crate::sms_inbox::Phones;
-use crate::test_cluster::{Servers, until, within};
+use crate::sms_inbox::SmsInbox;
+use crate::test_cluster::{Servers, poll_until, with_timeout};
 
 /// How many wrong PINs one request for a PIN accepts.
-const TRIES_MAX: usize = 5;
+const PIN_ATTEMPTS_MAX: usize = 5;
 /// How many text messages one phone number gets in 24 hours.
-const TEXTS_MAX: usize = 10;
+const DAILY_SMS_MAX: usize = 10;
 
 /// Limit for each wait, including the recovery from a fault.
-const LIMIT: Duration = Duration::from_secs(180);
+const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 /// Pause between two rounds of the same people.
-const PAUSE: Duration = Duration::from_millis(500);
+const ROUND_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of rounds.
 const ROUNDS_MAX: usize = 200;
 /// Number of accounts that are created at the same time.
@@ -29,21 +29,21 @@ const OWNERS: usize = 4;
 
 /// A run with fewer accounts, wrong PINs, linked devices, or rejected requests for PINs proves nothing.
 const ACCOUNTS_MIN: usize = 10;
-const WRONG_MIN: usize = 2 * TRIES_MAX;
+const WRONG_PINS_MIN: usize = 2 * PIN_ATTEMPTS_MAX;
 const LINKED_MIN: usize = 5;
 const REJECTED_MIN: usize = 2;
 
 /// People without an account.
 #[derive(Debug)]
-pub struct Newcomers<'a> {
+pub struct SignUpWorkload<'a> {
     /// Their phones.
-    pub phones: &'a Phones,
+    pub sms_inbox: &'a SmsInbox,
     /// The nodes, for sessions.
     pub servers: &'a Servers,
     /// One caller in each of more than `TEXTS_MAX` networks.
-    pub callers: Vec<Accounts>,
+    pub clients: Vec<Accounts>,
     /// Phone numbers used so far.
-    pub numbers: AtomicU32,
+    pub next_number: AtomicU32,
 }
 
 /// An account at the end of a round: it has one device.
@@ -51,107 +51,101 @@ pub struct Newcomers<'a> {
 struct Account {
     device: Credentials,
     /// Devices that were removed or replaced.
-    former: Vec<Credentials>,
+    revoked: Vec<Credentials>,
 }
 
-impl Newcomers<'_> {
+impl SignUpWorkload<'_> {
     /// Repeats until `stop` is set, at most [`ROUNDS_MAX`] times. Then checks every account once more.
     ///
     /// # Errors
     /// When an answer is wrong or does not arrive in time, or too few people had success.
-    pub async fn play(&self, stop: watch::Receiver<bool>) -> Result<()> {
+    pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<()> {
         tokio::select! {
-            () = self.phones.receive() => Ok(()),
-            played = self.play_with_phones(&stop) => played,
+            () = self.sms_inbox.receive() => Ok(()),
+            result = self.run_users(&stop) => result,
         }
     }
 
-    async fn play_with_phones(&self, stop: &watch::Receiver<bool>) -> Result<()> {
-        let owners = (0..OWNERS).map(|_| repeat(stop, async || self.own().await));
+    async fn run_users(&self, stop: &watch::Receiver<bool>) -> Result<()> {
+        let owners = (0..OWNERS).map(|_| repeat(stop, async || self.run_account_lifecycle().await));
         let (owners, wrong, rejected) = futures::try_join!(
             async { try_join_all(owners).await.context("an account's owner") },
             async {
-                let guesses = repeat(stop, async || self.guess().await);
+                let guesses = repeat(stop, async || self.guess_pins().await);
                 guesses.await.context("a stranger who guesses PINs")
             },
             async {
-                let crowds = repeat(stop, async || self.crowd().await);
-                crowds.await.context("strangers who request PINs")
+                let floods = repeat(stop, async || self.flood_pin_requests().await);
+                floods.await.context("strangers who request PINs")
             }
         )?;
         let accounts: Vec<Account> = owners.into_iter().flatten().collect();
         for account in &accounts {
             self.check(account).await.context("after all faults")?;
         }
-        let texts = self.phones.texts_max();
-        ensure!(texts <= TEXTS_MAX, "{texts} text messages to one number");
+        let sms_count = self.sms_inbox.max_sms_per_phone();
+        ensure!(
+            sms_count <= DAILY_SMS_MAX,
+            "{sms_count} text messages to one number"
+        );
         let (wrong, rejected) = (wrong.iter().sum(), rejected.iter().sum());
         let linked = accounts.iter().filter(|account| account.has_linked());
         check_totals([
             (accounts.len(), ACCOUNTS_MIN, "accounts"),
             (linked.count(), LINKED_MIN, "linked devices"),
-            (wrong, WRONG_MIN, "wrong PINs"),
+            (wrong, WRONG_PINS_MIN, "wrong PINs"),
             (rejected, REJECTED_MIN, "rejected requests for PINs"),
         ])
     }
 
-    fn draw_number(&self) -> String {
-        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
+    fn new_phone_number(&self) -> String {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         format!("+49151{number:08}")
     }
 
     /// Requests a PIN and receives it. `None` if the answer was lost. The caller then gives up the number, because it may get
     /// more than one PIN.
-    async fn request_pin(
-        &self,
-        phone: &str,
-        earlier: usize,
-    ) -> Result<Option<(PinRequest, String)>> {
+    async fn request_pin(&self, phone: &str, index: usize) -> Result<Option<(PinRequest, String)>> {
         // A network must wait between two requests for one number.
-        let Some(request) = self.callers[earlier].request_pin(phone).await else {
+        let Some(request) = self.clients[index].request_pin(phone).await else {
             return Ok(None);
         };
-        let request = request.map_err(rejected)?;
-        let pin = self.phones.pin(phone, earlier).await?;
+        let request = request.map_err(rejection_error)?;
+        let pin = self.sms_inbox.wait_for_pin(phone, index).await?;
         Ok(Some((request, pin)))
     }
 
     /// An account from its first device to a new phone.
-    async fn own(&self) -> Result<Option<Account>> {
-        let phone = self.draw_number();
+    async fn run_account_lifecycle(&self) -> Result<Option<Account>> {
+        let phone = self.new_phone_number();
         let Some(device) = self.register(&phone, "phone", 0).await? else {
             return Ok(None);
         };
         let mut account = Account {
             device,
-            former: Vec::new(),
+            revoked: Vec::new(),
         };
         self.check(&account).await?;
         if let Some(linked) = self.link(&account.device).await? {
             self.remove(&account.device, &linked).await?;
-            account.former.push(linked);
+            account.revoked.push(linked);
         }
         if let Some(new) = self.register(&phone, "new-phone", 1).await? {
             let replaced = std::mem::replace(&mut account.device, new);
-            account.former.push(replaced);
+            account.revoked.push(replaced);
         }
         self.check(&account).await?;
         Ok(Some(account))
     }
 
     /// Registers a phone number after `earlier` other registrations of it. `None` if an answer was lost.
-    async fn register(
-        &self,
-        phone: &str,
-        name: &str,
-        earlier: usize,
-    ) -> Result<Option<Credentials>> {
-        let Some((request, pin)) = self.request_pin(phone, earlier).await? else {
+    async fn register(&self, phone: &str, name: &str, index: usize) -> Result<Option<Credentials>> {
+        let Some((request, pin)) = self.request_pin(phone, index).await? else {
             return Ok(None);
         };
-        let key = Credentials::draw_key();
-        let registered = self.callers[0].verify_pin(&request, &pin, name, &key);
-        let registered = registered.await?.map_err(rejected)?;
+        let key = Credentials::generate_key();
+        let registered = self.clients[0].verify_pin(&request, &pin, name, &key);
+        let registered = registered.await?.map_err(rejection_error)?;
         Ok(Some(Credentials {
             user: request.user,
             device: registered.device,
@@ -162,17 +156,20 @@ impl Newcomers<'_> {
 
     /// Several devices enter the same code at once. Returns the one that was added. `None` if a lost call to create a code was
     /// carried out late and replaced the code.
-    async fn link(&self, by: &Credentials) -> Result<Option<Credentials>> {
-        let caller = &self.callers[0];
-        let code = caller.create_link_code(by).await?.map_err(rejected)?;
+    async fn link(&self, owner: &Credentials) -> Result<Option<Credentials>> {
+        let client = &self.clients[0];
+        let code = client
+            .create_link_code(owner)
+            .await?
+            .map_err(rejection_error)?;
         let names = ["laptop", "tablet", "television"];
         let devices = names.map(|name| Credentials {
             device_name: name.to_owned(),
-            key: Credentials::draw_key(),
-            ..by.clone()
+            key: Credentials::generate_key(),
+            ..owner.clone()
         });
         let linking = devices.into_iter().map(|device| async {
-            let response = caller.link_device(&by.user, &code, &device.device_name, &device.key);
+            let response = client.link_device(&owner.user, &code, &device.device_name, &device.key);
             let added = response.await?.ok();
             anyhow::Ok(added.map(|added| Credentials {
                 device: added.device,
@@ -182,25 +179,25 @@ impl Newcomers<'_> {
         let linked = try_join_all(linking).await?;
         let mut linked: Vec<Credentials> = linked.into_iter().flatten().collect();
         ensure!(linked.len() <= 1, "one code added {} devices", linked.len());
-        self.check_devices(by, 1 + linked.len()).await?;
+        self.check_devices(owner, 1 + linked.len()).await?;
         Ok(linked.pop())
     }
 
     /// Removes a device that has sessions.
-    async fn remove(&self, by: &Credentials, device: &Credentials) -> Result<()> {
+    async fn remove(&self, owner: &Credentials, device: &Credentials) -> Result<()> {
         let options = self.servers.options(device);
         let sessions = [
             Client::connect(options.clone())?,
             Client::connect(options.attach(AttachOptions::default()))?,
         ];
         for session in &sessions {
-            within(LIMIT, "a linked device's session", session.ready()).await??;
+            with_timeout(STEP_TIMEOUT, "a linked device's session", session.ready()).await??;
         }
-        let removed = self.callers[0].remove_device(by, &device.device_name);
-        removed.await?.map_err(rejected)?;
+        let removed = self.clients[0].remove_device(owner, &device.device_name);
+        removed.await?.map_err(rejection_error)?;
         for session in &sessions {
-            let ended = within(
-                LIMIT,
+            let ended = with_timeout(
+                STEP_TIMEOUT,
                 "the end of a removed device's session",
                 session.ended(),
             );
@@ -213,56 +210,71 @@ impl Newcomers<'_> {
     /// Checks that exactly one device of an account can log in.
     async fn check(&self, account: &Account) -> Result<()> {
         self.check_devices(&account.device, 1).await?;
-        for former in &account.former {
-            let response = self.callers[0].list_devices(former).await?;
-            let is_out = matches!(
+        for device in &account.revoked {
+            let response = self.clients[0].list_devices(device).await?;
+            let is_revoked = matches!(
                 response,
                 Err(Code::Unauthenticated | Code::RegisteredElsewhere)
             );
-            ensure!(is_out, "a former device called the service: {response:?}");
-            let client = Client::connect(self.servers.options(former))?;
-            let ready = within(LIMIT, "the rejection of a former device", client.ready()).await?;
+            ensure!(
+                is_revoked,
+                "a former device called the service: {response:?}"
+            );
+            let client = Client::connect(self.servers.options(device))?;
+            let ready = with_timeout(
+                STEP_TIMEOUT,
+                "the rejection of a former device",
+                client.ready(),
+            )
+            .await?;
             ensure!(ready.is_err(), "a former device has logged in");
         }
         Ok(())
     }
 
-    async fn check_devices(&self, by: &Credentials, wanted: usize) -> Result<()> {
-        let devices = self.callers[0].list_devices(by).await?.map_err(rejected)?;
-        let found = devices.len();
-        ensure!(found == wanted, "{found} devices instead of {wanted}");
+    async fn check_devices(&self, owner: &Credentials, expected: usize) -> Result<()> {
+        let devices = self.clients[0]
+            .list_devices(owner)
+            .await?
+            .map_err(rejection_error)?;
+        let actual = devices.len();
+        ensure!(actual == expected, "{actual} devices instead of {expected}");
         let caller = devices.iter().find(|device| device.is_caller);
-        ensure!(caller.is_some_and(|caller| caller.device == by.device));
+        ensure!(caller.is_some_and(|caller| caller.device == owner.device));
         Ok(())
     }
 
     /// Enters nine wrong PINs at once, at all nodes, and then the right one. Returns how many were answered with `WRONG_PIN`.
-    async fn guess(&self) -> Result<Option<usize>> {
-        let Some((request, right)) = self.request_pin(&self.draw_number(), 0).await? else {
+    async fn guess_pins(&self) -> Result<Option<usize>> {
+        let Some((request, correct_pin)) = self.request_pin(&self.new_phone_number(), 0).await?
+        else {
             return Ok(None);
         };
-        let key = Credentials::draw_key();
-        let enter = async |pin: String| {
-            let response = self.callers[0].verify_pin(&request, &pin, "phone", &key);
+        let key = Credentials::generate_key();
+        let submit = async |pin: String| {
+            let response = self.clients[0].verify_pin(&request, &pin, "phone", &key);
             match response.await? {
                 Ok(_) => Err(anyhow!("registered without a valid PIN")),
                 Err(code) => Ok(code),
             }
         };
-        let codes = try_join_all(wrong_pins(&right).map(&enter)).await?;
+        let codes = try_join_all(wrong_pins(&correct_pin).map(&submit)).await?;
         let wrong = codes.iter().filter(|code| **code == Code::WrongPin).count();
-        ensure!(wrong <= TRIES_MAX, "one request accepted {wrong} tries");
-        let last = enter(right).await?;
+        ensure!(
+            wrong <= PIN_ATTEMPTS_MAX,
+            "one request accepted {wrong} tries"
+        );
+        let last = submit(correct_pin).await?;
         ensure!(last == Code::PinExpired, "the right PIN gets {last:?}");
         Ok(Some(wrong))
     }
 
     /// One request from each network, all for the same number. Returns how many were rejected.
-    async fn crowd(&self) -> Result<Option<usize>> {
-        let phone = self.draw_number();
-        let requests = self.callers.iter().map(|caller| {
-            let ask = async || Ok(caller.request_pin(&phone).await);
-            until(LIMIT, "an answer to a request for a PIN", ask)
+    async fn flood_pin_requests(&self) -> Result<Option<usize>> {
+        let phone = self.new_phone_number();
+        let requests = self.clients.iter().map(|client| {
+            let request = async || Ok(client.request_pin(&phone).await);
+            poll_until(STEP_TIMEOUT, "an answer to a request for a PIN", request)
         });
         let responses = try_join_all(requests).await?;
         let rejections: Vec<Code> = responses.into_iter().filter_map(Result::err).collect();
@@ -271,16 +283,19 @@ impl Newcomers<'_> {
             limited,
             "requests for a PIN were rejected with {rejections:?}"
         );
-        let accepted = self.callers.len() - rejections.len();
-        ensure!(accepted <= TEXTS_MAX, "{accepted} requests were accepted");
+        let accepted = self.clients.len() - rejections.len();
+        ensure!(
+            accepted <= DAILY_SMS_MAX,
+            "{accepted} requests were accepted"
+        );
         Ok(Some(rejections.len()))
     }
 }
 
 impl Account {
     fn has_linked(&self) -> bool {
-        let mut former = self.former.iter();
-        former.any(|device| !device.device_name.ends_with("phone"))
+        let mut revoked = self.revoked.iter();
+        revoked.any(|device| !device.device_name.ends_with("phone"))
     }
 }
 
@@ -295,26 +310,29 @@ async fn repeat<T>(
             break;
         }
         results.extend(round().await?);
-        sleep(PAUSE).await;
+        sleep(ROUND_DELAY).await;
     }
     Ok(results)
 }
 
 /// All PINs that differ from this one in the first digit only.
-fn wrong_pins(right: &str) -> impl Iterator<Item = String> {
-    let (first, rest) = right.split_at(1);
+fn wrong_pins(correct_pin: &str) -> impl Iterator<Item = String> {
+    let (first, rest) = correct_pin.split_at(1);
     ('0'..='9')
         .filter(move |digit| !first.starts_with(*digit))
         .map(move |digit| format!("{digit}{rest}"))
 }
 
 fn check_totals(totals: [(usize, usize, &str); 4]) -> Result<()> {
-    for (found, least, what) in totals {
-        ensure!(found >= least, "only {found} {what}, of at least {least}");
+    for (actual, min, description) in totals {
+        ensure!(
+            actual >= min,
+            "only {actual} {description}, of at least {min}"
+        );
     }
     Ok(())
 }
 
-fn rejected(code: Code) -> anyhow::Error {
+fn rejection_error(code: Code) -> anyhow::Error {
     anyhow!("rejected with {}", code.as_str_name())
 }

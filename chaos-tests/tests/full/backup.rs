@@ -16,63 +16,66 @@ use tokio::time::{Instant, interval, sleep};
 
 const USERS: usize = 100;
 /// For each user, of [`QUEUED_BYTES`].
-const QUEUED: usize = 2_000;
+const QUEUED_MESSAGES: usize = 2_000;
 const QUEUED_BYTES: usize = 1_000;
 const FILES: usize = 20;
 const FILE_BYTES: usize = 10_000_000;
 /// Between two messages whose latency is measured.
-const PERIOD: Duration = Duration::from_millis(2);
-const QUIET: Duration = Duration::from_secs(10);
+const SEND_INTERVAL: Duration = Duration::from_millis(2);
+const BASELINE_DURATION: Duration = Duration::from_secs(10);
 const NO_LIMITS: &str = "[session]\nmessages_per_second = 0\nbytes_per_second = 0\n";
 
-fn random(bytes: usize) -> Vec<u8> {
+fn random_bytes(bytes: usize) -> Vec<u8> {
     let mut body = vec![0; bytes];
     rand::rng().fill_bytes(&mut body);
     body
 }
 
 async fn send(client: &Client, to: &str, bytes: usize) -> Result<()> {
-    let response = client.send(to, random(bytes), SendOptions::default());
+    let response = client.send(to, random_bytes(bytes), SendOptions::default());
     ensure!(response.await?.await?.is_accepted());
     Ok(())
 }
 
 /// Sends at even intervals while `work` runs, and prints the times from when each message was due to its first tick.
 async fn measure<T>(
-    what: &str,
+    label: &str,
     client: &Arc<Client>,
     users: &[String],
     work: impl Future<Output = T>,
 ) -> Result<T> {
-    let (mut sends, mut ticks) = (JoinSet::new(), interval(PERIOD));
+    let (mut sends, mut ticker) = (JoinSet::new(), interval(SEND_INTERVAL));
     let load = async {
         for to in users.iter().cycle() {
-            let (due, client, to) = (ticks.tick().await, Arc::clone(client), to.clone());
+            let (due, client, to) = (ticker.tick().await, Arc::clone(client), to.clone());
             sends
                 .spawn(async move { send(&client, &to, 100).await.map(|()| Instant::now() - due) });
         }
     };
-    let done = tokio::select! {
-        done = work => done,
+    let output = tokio::select! {
+        output = work => output,
         () = load => unreachable!("a cycle has no end"),
     };
-    let mut times = sends
+    let mut latencies = sends
         .join_all()
         .await
         .into_iter()
         .collect::<Result<Vec<_>>>()?;
-    times.sort();
-    let (p50, p99) = (times[times.len() / 2], times[times.len() * 99 / 100]);
-    println!(
-        "{what}: {} messages, p50 {p50:.1?}, p99 {p99:.1?}",
-        times.len()
+    latencies.sort();
+    let (p50, p99) = (
+        latencies[latencies.len() / 2],
+        latencies[latencies.len() * 99 / 100],
     );
-    Ok(done)
+    println!(
+        "{label}: {} messages, p50 {p50:.1?}, p99 {p99:.1?}",
+        latencies.len()
+    );
+    Ok(output)
 }
 
 /// Goal: a backup of some hundred megabytes, made under load, has all that waited.
 #[tokio::test]
-async fn a_large_backup_is_written_under_load_and_restored() -> Result<()> {
+async fn large_backup_under_load_is_restored() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(16).toml(NO_LIMITS)).await?;
     let sender = cluster.add_device("+4915199999999", "phone").await?;
     let users: Vec<String> = (0..USERS)
@@ -81,30 +84,30 @@ async fn a_large_backup_is_written_under_load_and_restored() -> Result<()> {
     for user in &users {
         cluster.add_device(user, "phone").await?;
     }
-    let client = Arc::new(Client::connect(cluster.anywhere(&sender))?);
+    let client = Arc::new(Client::connect(cluster.client_options(&sender))?);
     for user in &users {
-        try_join_all((0..QUEUED).map(|_| send(&client, user, QUEUED_BYTES))).await?;
+        try_join_all((0..QUEUED_MESSAGES).map(|_| send(&client, user, QUEUED_BYTES))).await?;
     }
     let account = Accounts::new(cluster.local.client_urls())?.login(&sender)?;
     for user in &users[..FILES] {
         let path = cluster.directory().join("film.mp4");
-        fs::write(&path, random(FILE_BYTES))?;
+        fs::write(&path, random_bytes(FILE_BYTES))?;
         account.upload(&path, user, |_, _| ()).await?;
     }
 
-    let backups = Backups::of(&cluster).await?;
-    for what in ["first backup", "second backup, without new files"] {
-        measure("no backup", &client, &users, sleep(QUIET)).await?;
-        let output = measure(what, &client, &users, backups.run(&["backup"], &[])).await??;
+    let backups = Backups::create(&cluster).await?;
+    for label in ["first backup", "second backup, without new files"] {
+        measure("no backup", &client, &users, sleep(BASELINE_DURATION)).await?;
+        let output = measure(label, &client, &users, backups.run(&["backup"], &[])).await??;
         print!("{}", output.expect(cli::OK)?.stdout);
     }
     cluster.local.kill_all().await?;
 
-    let mut new = TestCluster::prepare(Setup::nodes(1).shards(16), |config| config)?;
-    let output = backups.restore(new.local.node(1), &[]).await?;
+    let mut restored = TestCluster::prepare(Setup::nodes(1).shards(16), |config| config)?;
+    let output = backups.restore(restored.local.node(1), &[]).await?;
     print!("{}", output.expect(cli::OK)?.stdout);
-    new.restart(1).await?;
-    ensure!(new.queued_entries(&users[USERS - 1]).await? > QUEUED as u64);
-    new.pass().await?;
-    cluster.pass().await
+    restored.restart(1).await?;
+    ensure!(restored.queued_entries(&users[USERS - 1]).await? > QUEUED_MESSAGES as u64);
+    restored.finish().await?;
+    cluster.finish().await
 }

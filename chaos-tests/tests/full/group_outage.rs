@@ -5,44 +5,46 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::{Accounts, AttachOptions, Client, Incoming, SendOptions};
 use tokio::time::{Instant, sleep};
 
-const DOWN: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(100);
-const LIMIT: Duration = Duration::from_secs(60);
+const OUTAGE_DURATION: Duration = Duration::from_secs(60);
+const SEND_INTERVAL: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads so many messages of the group, and returns their places.
-async fn read(client: &Client, count: usize) -> Result<Vec<u64>> {
-    let (mut entries, mut places) = (client.entries(), Vec::new());
-    while places.len() < count {
-        let incoming = within(LIMIT, "a message of the group", entries.next()).await?;
+async fn receive_seqs(client: &Client, count: usize) -> Result<Vec<u64>> {
+    let (mut entries, mut seqs) = (client.entries(), Vec::new());
+    while seqs.len() < count {
+        let incoming = with_timeout(TIMEOUT, "a message of the group", entries.next()).await?;
         let incoming = incoming.context("the client has ended")?;
         client.ack(incoming.cursor());
         if let Incoming::Delivery(delivery) = incoming {
-            places.push(delivery.envelope.message_ref.context("no place")?.seq);
+            seqs.push(delivery.envelope.message_ref.context("no place")?.seq);
         }
     }
-    Ok(places)
+    Ok(seqs)
 }
 
 /// Goal: a member whose shard has no majority holds up no other member, and gets everything once and in order when it is back. Method:
 /// of five nodes, two that hold Bob's shard die for a minute. The shards of the group, of Ann and of Carol keep a majority.
 #[tokio::test]
-async fn a_member_is_out_of_reach_for_a_minute() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(5).alone()).await?;
-    let holders = cluster.holders().await?;
+async fn unavailable_member_does_not_block_group() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(5).exclusive()).await?;
+    let placement = cluster.replica_nodes().await?;
     let nodes_of = |user: &str| {
-        holders
+        placement
             .get(&cluster.shard_of(user))
             .cloned()
             .unwrap_or_default()
     };
     let bob = "+15550002";
     let down: BTreeSet<u16> = nodes_of(bob).into_iter().take(2).collect();
-    let stays = |user: &String| nodes_of(user).intersection(&down).count() < 2;
-    let mut others = (100..200).map(|n| format!("+15550{n}")).filter(stays);
+    let keeps_majority = |user: &String| nodes_of(user).intersection(&down).count() < 2;
+    let mut others = (100..200)
+        .map(|n| format!("+15550{n}"))
+        .filter(keeps_majority);
     let (ann, carol) = (others.next(), others.next());
     let ann = cluster
         .add_device(&ann.context("no such user")?, "phone")
@@ -57,36 +59,48 @@ async fn a_member_is_out_of_reach_for_a_minute() -> Result<()> {
     let group = loop {
         let members = vec![bob.user.clone(), carol.user.clone()];
         let group = account.create_group("Friends", members).await?.group;
-        if stays(&group) {
+        if keeps_majority(&group) {
             break group;
         }
     };
-    let attached = |person| cluster.anywhere(person).attach(AttachOptions::default());
+    let attached = |device| {
+        cluster
+            .client_options(device)
+            .attach(AttachOptions::default())
+    };
     let (writer, reader) = (
-        Client::connect(cluster.anywhere(&ann))?,
+        Client::connect(cluster.client_options(&ann))?,
         Client::connect(attached(&carol))?,
     );
-    let bobs = attached(&bob);
+    let bob_options = attached(&bob);
 
     for node in &down {
         cluster.kill(*node).await?;
     }
-    let (since, mut sent) = (Instant::now(), Vec::new());
-    while since.elapsed() < DOWN {
+    let (start, mut sent) = (Instant::now(), Vec::new());
+    while start.elapsed() < OUTAGE_DURATION {
         let sending = writer.send(&group, "Is Bob here?", SendOptions::default());
-        let response = within(LIMIT, "the first tick", sending).await??.await?;
-        sent.push(response.place.context("rejected")?.seq);
-        sleep(PAUSE).await;
+        let response = with_timeout(TIMEOUT, "the first tick", sending)
+            .await??
+            .await?;
+        sent.push(response.message_ref.context("rejected")?.seq);
+        sleep(SEND_INTERVAL).await;
     }
-    ensure!(read(&reader, sent.len()).await? == sent, "Carol lacks some");
+    ensure!(
+        receive_seqs(&reader, sent.len()).await? == sent,
+        "Carol lacks some"
+    );
     println!("{} messages while a member was out of reach", sent.len());
     for node in &down {
         cluster.restart(*node).await?;
     }
-    let phone = Client::connect(bobs)?;
-    ensure!(read(&phone, sent.len()).await? == sent, "Bob lacks some");
+    let phone = Client::connect(bob_options)?;
+    ensure!(
+        receive_seqs(&phone, sent.len()).await? == sent,
+        "Bob lacks some"
+    );
     for client in [writer, reader, phone] {
         client.close().await;
     }
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -5,55 +5,57 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
-use roost_chaos_tests::workload::{self, Plan};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
+use roost_chaos_tests::workload::{self, WorkloadConfig};
 use tokio::time::sleep;
 
 const SEED: u64 = 7;
 const KILLS: usize = 20;
-const LIMIT: Duration = Duration::from_secs(600);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Goal: the contract holds for all users while any node may die at any moment. Method: the seeded workload, including
 /// ticks, in rounds. In each round a random node is killed with -9 after a random part of a second, and started again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_contract_holds_under_twenty_kills() -> Result<()> {
-    let mut chance = StdRng::seed_from_u64(SEED);
-    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
+async fn contract_holds_under_twenty_kills() -> Result<()> {
+    let mut rng = StdRng::seed_from_u64(SEED);
+    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
     let users = ["+15550001", "+15550002", "+15550003", "+15550004"];
     for round in 0..KILLS {
-        let mut cast = Vec::new();
+        let mut devices = Vec::new();
         for user in users {
             // New devices in each round, because a device can never reuse a message id.
             let user = format!("{user}{round:02}");
             for name in ["phone", "laptop"] {
-                cast.push(cluster.add_device(&user, name).await?);
+                devices.push(cluster.add_device(&user, name).await?);
             }
         }
-        let plan = Plan {
+        let config = WorkloadConfig {
             seed: SEED + round as u64,
             messages: 400,
             pipeline: 32,
             clients: 4,
-            limit: Duration::from_secs(90),
+            timeout: Duration::from_secs(90),
         };
         let history = cluster.history.clone();
         let servers = cluster.servers();
-        let load = workload::run(&history, &servers, &cast, plan);
-        let victim = chance.random_range(1..=3);
-        let after = Duration::from_millis(chance.random_range(0..800));
+        let load = workload::run(&history, &servers, &devices, config);
+        let victim = rng.random_range(1..=3);
+        let delay = Duration::from_millis(rng.random_range(0..800));
         let kill = async {
-            sleep(after).await;
+            sleep(delay).await;
             cluster.kill(victim).await?;
             cluster.restart(victim).await
         };
-        within(LIMIT, "a round", async { futures::try_join!(load, kill) })
-            .await?
-            .with_context(|| {
-                format!("seed {SEED}, round {round}, kill of node {victim} after {after:?}")
-            })?;
+        with_timeout(ROUND_TIMEOUT, "a round", async {
+            futures::try_join!(load, kill)
+        })
+        .await?
+        .with_context(|| {
+            format!("seed {SEED}, round {round}, kill of node {victim} after {delay:?}")
+        })?;
         cluster
             .check()
             .with_context(|| format!("seed {SEED}, round {round}"))?;
     }
-    cluster.pass().await
+    cluster.finish().await
 }

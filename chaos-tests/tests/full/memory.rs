@@ -6,7 +6,7 @@ use roost_chaos_tests::cli::Cli;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 
 const SENDERS: usize = 4;
-const RECIPIENTS_EACH: usize = 5;
+const RECIPIENTS_PER_SENDER: usize = 5;
 /// Number of entries in each queue, below all bounds of a queue.
 const ENTRIES: usize = 50_000;
 const IDLE_KIB_MAX: u64 = 200_000_000 / 1024;
@@ -16,15 +16,15 @@ const GROWTH_KIB_MAX: u64 = 100_000_000 / 1024;
 /// even at its peak. Method: default settings. The kernel's count of each process before, and its high-water mark after,
 /// twenty queues of 50,000 entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_million_queued_entries_cost_disk_not_memory() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(3).shards(32).alone()).await?;
+async fn million_queued_entries_use_disk_not_memory() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(3).shards(32).exclusive()).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     let sender = |number| format!("+15551{number:04}");
     let recipient = |number, nth| format!("+15552{number:02}{nth:02}");
     for number in 0..SENDERS {
-        add(&cli, &sender(number)).await?;
-        for nth in 0..RECIPIENTS_EACH {
-            add(&cli, &recipient(number, nth)).await?;
+        add_account(&cli, &sender(number)).await?;
+        for nth in 0..RECIPIENTS_PER_SENDER {
+            add_account(&cli, &recipient(number, nth)).await?;
         }
     }
     let mut before = Vec::new();
@@ -35,22 +35,22 @@ async fn a_million_queued_entries_cost_disk_not_memory() -> Result<()> {
     }
 
     let lines: String = (0..ENTRIES).map(|line| format!("{line}\n")).collect();
-    let all = (0..SENDERS).map(|number| {
+    let senders = (0..SENDERS).map(|number| {
         let (cli, lines) = (&cli, &lines);
         async move {
-            for nth in 0..RECIPIENTS_EACH {
+            for nth in 0..RECIPIENTS_PER_SENDER {
                 let (from, to) = (sender(number), recipient(number, nth));
-                let words = ["send", "--as", &from, "--to", &to, "--timeout", "5m"];
-                cli.run_with_input(&words, lines.as_bytes())
+                let args = ["send", "--as", &from, "--to", &to, "--timeout", "5m"];
+                cli.run_with_input(&args, lines.as_bytes())
                     .await?
                     .expect(0)?;
             }
             anyhow::Ok(())
         }
     });
-    try_join_all(all).await?;
+    try_join_all(senders).await?;
     for number in 0..SENDERS {
-        for nth in 0..RECIPIENTS_EACH {
+        for nth in 0..RECIPIENTS_PER_SENDER {
             cluster
                 .wait_queued(&recipient(number, nth), ENTRIES as u64)
                 .await?;
@@ -58,15 +58,15 @@ async fn a_million_queued_entries_cost_disk_not_memory() -> Result<()> {
     }
 
     for (k, idle) in (1..=3).zip(before) {
-        let highest = cluster.highest_memory_kib(k)?;
-        let growth = highest.saturating_sub(idle);
-        println!("node {k}: {idle} KiB idle, {highest} KiB at most: {growth} KiB more");
+        let peak = cluster.peak_memory_kib(k)?;
+        let growth = peak.saturating_sub(idle);
+        println!("node {k}: {idle} KiB idle, {peak} KiB at most: {growth} KiB more");
         ensure!(growth < GROWTH_KIB_MAX, "node {k} grew by {growth} KiB");
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
-async fn add(cli: &Cli, user: &str) -> Result<()> {
-    let words = ["account", "add", user, "--device", "phone"];
-    cli.run(&words).await?.expect(0).map(drop)
+async fn add_account(cli: &Cli, user: &str) -> Result<()> {
+    let args = ["account", "add", user, "--device", "phone"];
+    cli.run(&args).await?.expect(0).map(drop)
 }

@@ -28,7 +28,7 @@ assert get_ticks.sync("user:42", "a/1", client=client).status == "accepted"
 
 /// Goal: a generated client works, and a fuzzer finds no answer that fails or differs from the description.
 #[tokio::test]
-async fn a_fuzzer_and_a_generator_agree_with_the_description() -> Result<()> {
+async fn fuzzer_and_generated_client_match_openapi_spec() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let grant = ["account", "token", "shop", "--scopes", "send,users,groups"];
     let granted = Cli::new(&cluster.local, cluster.directory())?
@@ -48,5 +48,5 @@ async fn a_fuzzer_and_a_generator_agree_with_the_description() -> Result<()> {
         .status();
     let status = status.await.context("cannot start sh")?;
     ensure!(status.success(), "{status}; the output above says why");
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -4,35 +4,35 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::wire::accounts::PushService;
 use roost_client::{Accounts, Client, SendOptions};
-use roost_local::Texts;
+use roost_local::SmsSink;
 
 const PHONES: usize = 100;
-const DOWN: Duration = Duration::from_secs(600);
+const OUTAGE_DURATION: Duration = Duration::from_secs(600);
 /// Calls for each phone meanwhile. A node makes five, and then waits for half a minute.
 const CALLS_MAX: usize = 100;
 /// Time until the last phone is woken, when the service is back.
-const WOKEN_WITHIN: Duration = Duration::from_secs(90);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time in which no phone may be woken again.
-const QUIET: Duration = Duration::from_secs(60);
-const LIMIT: Duration = Duration::from_secs(30);
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Goal: no wake-up is lost while the push service is down for ten minutes, the service is not flooded meanwhile or afterwards, and each
 /// phone is woken once. Method: a webhook that rejects all calls for so long, and a message to each of 100 phones that sleep.
 #[tokio::test]
-async fn a_push_service_may_be_down_for_ten_minutes() -> Result<()> {
+async fn push_notifications_survive_ten_minute_outage() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let mut texts = Texts::start(directory.path()).await?;
-    let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.texts(&texts))?;
+    let mut sink = SmsSink::start(directory.path()).await?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.sms_sink(&sink))?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
-    texts.reject_all(Some(503));
+    sink.reject_all(Some(503));
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let ann = cluster.add_device("+15550001", "phone").await?;
-    let ann = Client::connect(cluster.anywhere(&ann))?;
-    let mut asleep = BTreeSet::new();
+    let ann = Client::connect(cluster.client_options(&ann))?;
+    let mut pending = BTreeSet::new();
     for number in 0..PHONES {
         let phone = cluster
             .add_device(&format!("+15551{number:04}"), "phone")
@@ -42,23 +42,25 @@ async fn a_push_service_may_be_down_for_ten_minutes() -> Result<()> {
             .set_push_target(PushService::Webhook, &phone.user)
             .await?;
         let sending = ann.send(&phone.user, "Are you there?", SendOptions::default());
-        within(LIMIT, "the first tick", sending).await??.await?;
-        asleep.insert(phone.user);
+        with_timeout(TIMEOUT, "the first tick", sending)
+            .await??
+            .await?;
+        pending.insert(phone.user);
     }
-    tokio::time::sleep(DOWN).await;
-    let rejected = texts.rejected();
+    tokio::time::sleep(OUTAGE_DURATION).await;
+    let rejected = sink.rejected_count();
     println!("{rejected} calls for {PHONES} phones while the service was down");
     ensure!(
         (PHONES..=PHONES * CALLS_MAX).contains(&rejected),
         "{rejected} calls were rejected"
     );
-    texts.reject_all(None);
-    while !asleep.is_empty() {
-        let wake = within(WOKEN_WITHIN, "a wake-up", texts.next_wake()).await?;
-        ensure!(asleep.remove(&wake.user), "{} was woken twice", wake.user);
+    sink.reject_all(None);
+    while !pending.is_empty() {
+        let push = with_timeout(PUSH_TIMEOUT, "a wake-up", sink.next_push()).await?;
+        ensure!(pending.remove(&push.user), "{} was woken twice", push.user);
     }
-    let again = tokio::time::timeout(QUIET, texts.next_wake()).await;
-    ensure!(again.is_err(), "woken again: {again:?}");
+    let duplicate = tokio::time::timeout(QUIET_PERIOD, sink.next_push()).await;
+    ensure!(duplicate.is_err(), "woken again: {duplicate:?}");
     ann.close().await;
-    cluster.pass().await
+    cluster.finish().await
 }

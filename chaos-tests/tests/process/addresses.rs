@@ -4,13 +4,13 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
 use roost_local::free_base_port;
 use serde_json::Value;
 
-use crate::dev::{nodes_are_gone, start};
+use crate::dev::{start, wait_for_nodes_to_exit};
 use crate::file_search::copy_tree;
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 fn urls(base_port: u16) -> Vec<String> {
     let ports = (1..=3).map(|k| base_port + k);
@@ -20,24 +20,29 @@ fn urls(base_port: u16) -> Vec<String> {
 }
 
 async fn status(cli: &Cli) -> Result<Value> {
-    let printed = cli.run(&["status", "--json"]).await?.expect(cli::OK)?;
-    Ok(printed.json()?[0].clone())
+    let output = cli.run(&["status", "--json"]).await?.expect(cli::OK)?;
+    Ok(output.json()?[0].clone())
 }
 
 /// Waits until the cluster's record has these client ports, and all nodes are connected.
 async fn wait_for_ports(cli: &Cli, ports: [u16; 3]) -> Result<Value> {
-    let wanted = ports.map(|port| format!("127.0.0.1:{port}"));
-    until(LIMIT, "the new addresses in the status", async || {
-        let status = status(cli).await?;
-        let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-        let mut addresses: Vec<&str> = nodes
-            .iter()
-            .filter_map(|node| node["address"].as_str())
-            .collect();
-        addresses.sort_unstable();
-        let settled = addresses == wanted && nodes.iter().all(|node| node["ready"] == true);
-        Ok(settled.then_some(status))
-    })
+    let expected = ports.map(|port| format!("127.0.0.1:{port}"));
+    poll_until(
+        STEP_TIMEOUT,
+        "the new addresses in the status",
+        async || {
+            let status = status(cli).await?;
+            let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
+            let mut addresses: Vec<&str> = nodes
+                .iter()
+                .filter_map(|node| node["address"].as_str())
+                .collect();
+            addresses.sort_unstable();
+            let has_converged =
+                addresses == expected && nodes.iter().all(|node| node["ready"] == true);
+            Ok(has_converged.then_some(status))
+        },
+    )
     .await
 }
 
@@ -46,7 +51,7 @@ async fn wait_for_ports(cli: &Cli, ports: [u16; 3]) -> Result<Value> {
 /// higher. The nodes can find each other only by announcing themselves at `cluster.initial_nodes`. The message arrives, the
 /// cluster's record is updated, and each node logs the change. Then repeat with unused ports.
 #[tokio::test]
-async fn all_nodes_move_at_once() -> Result<()> {
+async fn all_nodes_change_addresses_simultaneously() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let token = data_dir.join("admin.token");
@@ -54,19 +59,19 @@ async fn all_nodes_move_at_once() -> Result<()> {
     let first = free_base_port(4)?;
     let mut running = start(&data_dir, first, &["--shards", "4"]).await?;
     let admin = urls(first + 250);
-    let cli = Cli::at(&urls(first), &admin, directory.path(), token.clone())?;
+    let cli = Cli::from_servers(&urls(first), &admin, directory.path(), token.clone())?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
         cli.run(&add).await?.expect(cli::OK)?;
     }
     let mut epoch = wait_for_ports(&cli, [1, 2, 3].map(|k| first + k)).await?["epoch"].as_u64();
     running.kill().await?;
-    nodes_are_gone(first).await?;
+    wait_for_nodes_to_exit(first).await?;
 
     for (round, base_port) in [first + 1, free_base_port(3)?].into_iter().enumerate() {
         let mut running = start(&data_dir, base_port, &[]).await?;
         let (servers, admin) = (urls(base_port), urls(base_port + 250));
-        let cli = Cli::at(&servers, &admin, directory.path(), token.clone())?;
+        let cli = Cli::from_servers(&servers, &admin, directory.path(), token.clone())?;
         send_and_listen(&cli, &format!("round {round}")).await?;
         let status = wait_for_ports(&cli, [1, 2, 3].map(|k| base_port + k)).await?;
         ensure!(status["epoch"].as_u64() > epoch, "{status}");
@@ -77,7 +82,7 @@ async fn all_nodes_move_at_once() -> Result<()> {
             "{status}"
         );
         running.kill().await?;
-        nodes_are_gone(base_port).await?;
+        wait_for_nodes_to_exit(base_port).await?;
     }
     Ok(())
 }
@@ -87,28 +92,32 @@ async fn send_and_listen(cli: &Cli, text: &str) -> Result<()> {
         .await?
         .expect(cli::OK)?;
     let listen = ["listen", "--as", BOB, "--count", "1", "--json"];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
-    ensure!(came[0]["body"] == text, "{came:?}");
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    ensure!(received[0]["body"] == text, "{received:?}");
     Ok(())
 }
 
 /// Goal: the other nodes find a node that moved, although their settings have its old address. Method: kill node 2 and start
 /// it with other ports. The record is updated, and its replicas catch up, which needs connections from their leaders.
 #[tokio::test]
-async fn one_node_moves() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).alone()).await?;
+async fn one_node_changes_its_address() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     cluster.kill(2).await?;
-    let elsewhere = free_base_port(2)? + 2;
-    move_node(&mut cluster, elsewhere);
+    let new_port = free_base_port(2)? + 2;
+    change_address(&mut cluster, new_port);
     cluster.local.node_mut(2).start()?;
-    let home = |k: u16| cluster.local.node(k).client_address().port();
-    let mut ports = [home(1), elsewhere, home(3)];
+    let original_port = |k: u16| cluster.local.node(k).client_address().port();
+    let mut ports = [original_port(1), new_port, original_port(3)];
     ports.sort_unstable();
-    wait_for_ports(&cli.admin_through(cluster.local.node(1).admin_url()), ports).await?;
-    until(LIMIT, "node 2's replicas to follow", async || {
-        let status = status(&cli.admin_through(cluster.local.node(3).admin_url())).await?;
-        let moved = format!("127.0.0.1:{elsewhere}");
+    wait_for_ports(
+        &cli.with_admin_server(cluster.local.node(1).admin_url()),
+        ports,
+    )
+    .await?;
+    poll_until(STEP_TIMEOUT, "node 2's replicas to follow", async || {
+        let status = status(&cli.with_admin_server(cluster.local.node(3).admin_url())).await?;
+        let moved = format!("127.0.0.1:{new_port}");
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         let id = nodes
             .iter()
@@ -120,16 +129,16 @@ async fn one_node_moves() -> Result<()> {
             .filter_map(|shard| shard["replicas"].as_array())
             .flatten();
         let mut moved = replicas.filter(|replica| Some(&replica["node"]) == id.as_ref());
-        let follow =
+        let is_caught_up =
             moved.all(|replica| replica["role"] != "unreachable" && replica["lag_entries"] == 0);
-        Ok((id.is_some() && follow).then_some(()))
+        Ok((id.is_some() && is_caught_up).then_some(()))
     })
     .await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Settings for the moved node: its own new address and the unchanged addresses of the others.
-fn move_node(cluster: &mut TestCluster, client_port: u16) {
+fn change_address(cluster: &mut TestCluster, client_port: u16) {
     let peer = format!("127.0.0.1:{}", client_port + 100);
     let others = [1, 3].map(|k| cluster.local.node(k).peer_address());
     let toml = format!(
@@ -143,8 +152,8 @@ fn move_node(cluster: &mut TestCluster, client_port: u16) {
 /// Goal: a copied data directory never runs beside its original, because both would vote. Method: copy a stopped node's
 /// directory, start the original again, then start the copy on other ports. The copy ends with an error that says why.
 #[tokio::test]
-async fn a_copied_data_directory_rejects_to_start() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).alone()).await?;
+async fn node_with_copied_data_directory_fails_to_start() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(4).exclusive()).await?;
     cluster.kill(2).await?;
     let copy = cluster.directory().join("copy");
     copy_tree(&cluster.local.node(2).data_dir(), &copy)?;
@@ -152,22 +161,22 @@ async fn a_copied_data_directory_rejects_to_start() -> Result<()> {
     cluster.restart(2).await?;
     let base = free_base_port(1)?;
     let node = cluster.local.node(2);
-    let own = node.client_address().port();
+    let old_port = node.client_address().port();
     let (from, to) = (node.data_dir(), copy.to_string_lossy().into_owned());
     let mut config = config.replace(&*from.to_string_lossy(), &to);
     for kind in [0, 100, 200, 250, 300, 400, 450] {
         let address = |port| format!("127.0.0.1:{}", port + kind);
-        config = config.replace(&address(own), &address(base + 1));
+        config = config.replace(&address(old_port), &address(base + 1));
     }
     let file = cluster.directory().join("copy.toml");
     std::fs::write(&file, config)?;
-    let ended = rejected(&file).await?;
-    ensure!(ended.contains("copy of this data directory"), "{ended}");
-    cluster.pass().await
+    let stderr = expect_startup_failure(&file).await?;
+    ensure!(stderr.contains("copy of this data directory"), "{stderr}");
+    cluster.finish().await
 }
 
-async fn rejected(config: &Path) -> Result<String> {
-    use roost_chaos_tests::test_cluster::{binary, within};
+async fn expect_startup_failure(config: &Path) -> Result<String> {
+    use roost_chaos_tests::test_cluster::{binary, with_timeout};
     let mut node = tokio::process::Command::new(binary()?);
     node.arg("node")
         .arg("--config")
@@ -179,7 +188,8 @@ async fn rejected(config: &Path) -> Result<String> {
         .stderr(std::process::Stdio::piped());
     let mut node = node.spawn()?;
     let _stdin = node.stdin.take();
-    let output = within(LIMIT, "the end of the copy", node.wait_with_output()).await??;
+    let output =
+        with_timeout(STEP_TIMEOUT, "the end of the copy", node.wait_with_output()).await??;
     ensure!(!output.status.success(), "{output:?}");
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }

@@ -9,14 +9,14 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
-use roost_chaos_tests::test_cluster::{TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{TestCluster, poll_until, with_timeout};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 
-use crate::LIMIT;
-use crate::examples::project;
+use crate::STEP_TIMEOUT;
+use crate::examples::project_root;
 
 pub(crate) const BOT_FILE: &str = "docs/examples/bot.py";
 
@@ -36,9 +36,9 @@ impl Backend {
     }
 
     /// A token that expires in so many seconds.
-    pub(crate) fn token(&self, algorithm: &str, user: &str, life_seconds: i64) -> String {
+    pub(crate) fn token(&self, algorithm: &str, user: &str, ttl_seconds: i64) -> String {
         let jti = rand::random::<u32>().to_string();
-        let exp = now_seconds() + life_seconds;
+        let exp = now_seconds() + ttl_seconds;
         let claims = json!({"sub": user, "aud": "roost", "exp": exp, "jti": jti, "name": "Ann"});
         self.sign(algorithm, claims)
     }
@@ -81,11 +81,14 @@ impl Api<'_> {
             "{line} HTTP/1.0\r\nauthorization: Bearer {token}\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        let (got, response) = until(LIMIT, call, async || {
-            Ok(Some(exchange(address, &request).await?).filter(|(got, _)| *got != 503))
+        let (actual, response) = poll_until(STEP_TIMEOUT, call, async || {
+            Ok(Some(exchange(address, &request).await?).filter(|(actual, _)| *actual != 503))
         })
         .await?;
-        ensure!(got == status, "{call}: {got}, not {status}: {response}");
+        ensure!(
+            actual == status,
+            "{call}: {actual}, not {status}: {response}"
+        );
         Ok(serde_json::from_str(&response)?)
     }
 }
@@ -101,18 +104,22 @@ pub(crate) struct Call {
 }
 
 impl Webhook {
-    pub(crate) async fn open() -> Result<Self> {
+    pub(crate) async fn bind() -> Result<Self> {
         Ok(Self(TcpListener::bind("127.0.0.1:0").await?))
     }
 
     /// Its URL with this scheme and host.
-    pub(crate) fn url(&self, begin: &str) -> Result<String> {
-        Ok(format!("{begin}:{}/", self.0.local_addr()?.port()))
+    pub(crate) fn url(&self, scheme_and_host: &str) -> Result<String> {
+        Ok(format!(
+            "{scheme_and_host}:{}/",
+            self.0.local_addr()?.port()
+        ))
     }
 
     pub(crate) async fn next(&self) -> Result<Call> {
         loop {
-            let (stream, _) = within(LIMIT, "a call of the webhook", self.0.accept()).await??;
+            let (stream, _) =
+                with_timeout(STEP_TIMEOUT, "a call of the webhook", self.0.accept()).await??;
             // A node that is killed leaves a part of its call.
             if let Ok(call) = Call::read(stream).await {
                 return Ok(call);
@@ -120,7 +127,7 @@ impl Webhook {
         }
     }
 
-    pub(crate) fn has_a_connection(self) -> Result<bool> {
+    pub(crate) fn has_pending_connection(self) -> Result<bool> {
         Ok(self.0.into_std()?.accept().is_ok())
     }
 }
@@ -144,7 +151,7 @@ impl Call {
     }
 
     /// `status` may be followed by headers.
-    pub(crate) async fn answer(mut self, status: &str, body: &str) {
+    pub(crate) async fn respond(mut self, status: &str, body: &str) {
         let length = body.len();
         let response = format!("HTTP/1.0 {status}\r\ncontent-length: {length}\r\n\r\n{body}");
         // A node that has gone meanwhile repeats its call.
@@ -162,7 +169,7 @@ impl Bot {
     pub(crate) async fn start(secret: &str) -> Result<Self> {
         let address = SocketAddr::from(([127, 0, 0, 1], roost_local::free_base_port(1)? + 1));
         let process = Command::new("python3")
-            .arg(project().join(BOT_FILE))
+            .arg(project_root().join(BOT_FILE))
             .env("SECRET", secret)
             .env("PORT", address.port().to_string())
             .stderr(Stdio::null())
@@ -170,12 +177,12 @@ impl Bot {
             .spawn()
             .context("this test needs python3")?;
         let is_open = async || Ok(TcpStream::connect(address).await.ok());
-        until(LIMIT, "the port of the bot", is_open).await?;
+        poll_until(STEP_TIMEOUT, "the port of the bot", is_open).await?;
         Ok(Self { process, address })
     }
 
     /// The body of its answer, if the status is 200.
-    pub(crate) async fn ask(&self, request: &str) -> Result<String> {
+    pub(crate) async fn request(&self, request: &str) -> Result<String> {
         let (status, body) = exchange(self.address, request).await?;
         ensure!(status == 200, "the bot has answered {status}");
         Ok(body)
@@ -186,7 +193,12 @@ impl Bot {
 async fn exchange(address: SocketAddr, request: &str) -> Result<(u16, String)> {
     let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
     stream.write_all(request.as_bytes()).await?;
-    within(LIMIT, "an answer", stream.read_to_string(&mut response)).await??;
+    with_timeout(
+        STEP_TIMEOUT,
+        "an answer",
+        stream.read_to_string(&mut response),
+    )
+    .await??;
     let (head, body) = response.split_once("\r\n\r\n").context("no answer")?;
     let status = head.split(' ').nth(1).context("no status")?;
     Ok((status.parse()?, body.to_owned()))

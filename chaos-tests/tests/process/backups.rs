@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use roost_chaos_tests::backups::Backups;
 use roost_chaos_tests::cli::{self, Output};
 use roost_chaos_tests::test_cluster;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{
     AccountClient, Accounts, AttachOptions, Client, Credentials, Cursor, Error, File, Incoming,
     SendOptions,
@@ -16,8 +16,8 @@ use roost_client::{
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::media::{Bucket, content, copies};
-use crate::{ANN, BOB, CAROL, LIMIT};
+use crate::media::{Bucket, count_copies, file_content};
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const FILE_BYTES: usize = 300_000;
 
@@ -35,21 +35,25 @@ pub(crate) async fn upload(
     bytes: usize,
 ) -> Result<File> {
     let path = cluster.directory().join("film.mp4");
-    fs::write(&path, content(bytes))?;
+    fs::write(&path, file_content(bytes))?;
     Ok(account(cluster, from)?
         .upload(&path, BOB, |_, _| ())
         .await?)
 }
 
 async fn send(cluster: &TestCluster, from: &Credentials, to: &str, text: &str) -> Result<()> {
-    let client = Client::connect(cluster.anywhere(from))?;
+    let client = Client::connect(cluster.client_options(from))?;
     let sent = async {
         client
             .send(to, text.to_owned(), SendOptions::default())
             .await?
             .await
     };
-    ensure!(within(LIMIT, "an answer", sent).await??.is_accepted());
+    ensure!(
+        with_timeout(STEP_TIMEOUT, "an answer", sent)
+            .await??
+            .is_accepted()
+    );
     Ok(())
 }
 
@@ -65,12 +69,12 @@ async fn receive(
         cursor: stored.first().copied(),
         ..AttachOptions::default()
     };
-    let mut options = cluster.anywhere(device).attach(attach);
+    let mut options = cluster.client_options(device).attach(attach);
     options.seqs_before_jumps = stored.iter().skip(1).map(|cursor| cursor.seq).collect();
     let client = Client::connect(options)?;
     let (mut entries, mut texts) = (client.entries(), Vec::new());
     loop {
-        let incoming = within(LIMIT, last, entries.next())
+        let incoming = with_timeout(STEP_TIMEOUT, last, entries.next())
             .await?
             .context("the client has ended")?;
         if let Incoming::Delivery(delivery) = &incoming {
@@ -106,14 +110,14 @@ pub(crate) async fn restore(
     Ok(output)
 }
 
-fn objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
-    test_cluster::files(&Path::new(&backups.location).join(directory))
+fn list_objects(backups: &Backups, directory: &str) -> Result<Vec<PathBuf>> {
+    test_cluster::list_files(&Path::new(&backups.location).join(directory))
 }
 
 /// Goal: what has waited comes back, what was removed since stays removed if the list says so, and a device misses no new message
 /// although it has seen later ones. Method: the same backup is restored twice; the second time, the first one's numbers must not return.
 #[tokio::test]
-async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Result<()> {
+async fn restore_keeps_queued_messages_and_never_reuses_a_seq() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
@@ -126,13 +130,13 @@ async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Resul
     let file = upload(&cluster, &ann, FILE_BYTES).await?;
     send(&cluster, &ann, BOB, "read since").await?;
     send(&cluster, &ann, CAROL, "waits").await?;
-    let backups = Backups::of(&cluster).await?;
+    let backups = Backups::create(&cluster).await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    until(LIMIT, "the age of the backup", async || {
+    poll_until(STEP_TIMEOUT, "the age of the backup", async || {
         cluster.metric(1, "roost_node_backup_age_seconds").await
     })
     .await?;
-    for object in objects(&backups, "")? {
+    for object in list_objects(&backups, "")? {
         let text = String::from_utf8_lossy(&fs::read(&object)?).into_owned();
         ensure!(
             !text.contains("waits") && !text.contains(ANN),
@@ -164,7 +168,9 @@ async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Resul
             "{}",
             output.stdout
         );
-        let rejected = Client::connect(cluster.anywhere(&stolen))?.ready().await;
+        let rejected = Client::connect(cluster.client_options(&stolen))?
+            .ready()
+            .await;
         ensure!(
             matches!(rejected, Err(Error::Unauthenticated(_))),
             "{rejected:?}"
@@ -179,18 +185,18 @@ async fn a_restored_cluster_has_what_waited_and_gives_no_number_twice() -> Resul
             .download(ANN, &file, cluster.directory(), |_, _| ())
             .await?;
         ensure!(
-            fs::read(saved)? == content(FILE_BYTES),
+            fs::read(saved)? == file_content(FILE_BYTES),
             "the file has changed"
         );
     }
     // The restored cluster goes on with the backups of the old one.
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: a flipped bit in any part, or a missing part, is found, and nothing is written from such a backup.
 #[tokio::test]
-async fn a_damaged_or_incomplete_backup_is_rejected() -> Result<()> {
+async fn rejects_corrupt_or_incomplete_backup() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     upload(
         &cluster,
@@ -198,19 +204,23 @@ async fn a_damaged_or_incomplete_backup_is_rejected() -> Result<()> {
         FILE_BYTES,
     )
     .await?;
-    let backups = Backups::of(&cluster).await?;
+    let backups = Backups::create(&cluster).await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     let target = TestCluster::prepare(setup(), |config| config)?;
     let node = target.local.node(1);
-    let parts = [objects(&backups, "backups")?, objects(&backups, "files")?].concat();
+    let parts = [
+        list_objects(&backups, "backups")?,
+        list_objects(&backups, "files")?,
+    ]
+    .concat();
     ensure!(
         parts.len() == 4,
         "two shards, a file and the list: {parts:?}"
     );
     for part in parts {
-        let whole = fs::read(&part)?;
-        let mut flipped = whole.clone();
-        flipped[whole.len() / 2] ^= 1;
+        let original = fs::read(&part)?;
+        let mut flipped = original.clone();
+        flipped[original.len() / 2] ^= 1;
         for is_missing in [false, true] {
             if is_missing {
                 fs::remove_file(&part)?
@@ -231,11 +241,11 @@ async fn a_damaged_or_incomplete_backup_is_rejected() -> Result<()> {
             );
             backups.restore(node, &[]).await?.expect(cli::REJECTED)?;
             ensure!(
-                test_cluster::files(&node.data_dir())?.is_empty(),
+                test_cluster::list_files(&node.data_dir())?.is_empty(),
                 "something was written"
             );
         }
-        fs::write(&part, whole)?;
+        fs::write(&part, original)?;
     }
     backups
         .run(&["backup", "verify"], &[])
@@ -246,7 +256,10 @@ async fn a_damaged_or_incomplete_backup_is_rejected() -> Result<()> {
         .await?
         .expect(cli::USAGE)?;
     // One bad file does not cost all accounts and messages.
-    fs::write(objects(&backups, "files")?.pop().context("no file")?, "x")?;
+    fs::write(
+        list_objects(&backups, "files")?.pop().context("no file")?,
+        "x",
+    )?;
     let output = backups
         .restore(node, &["--without-lost-files"])
         .await?
@@ -261,31 +274,31 @@ async fn a_damaged_or_incomplete_backup_is_rejected() -> Result<()> {
         .await?
         .expect(cli::REJECTED)?;
     ensure!(output.stderr.contains("is not empty"), "{}", output.stderr);
-    target.forget().await?;
-    cluster.pass().await
+    target.tear_down().await?;
+    cluster.finish().await
 }
 
 /// Goal: a file is copied once, and leaves the repository with the last backup that names it. A
 /// cluster that was bootstrapped again, or another key, causes no backup to be deleted.
 #[tokio::test]
-async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
+async fn only_the_owning_cluster_deletes_old_backups() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
         cluster.add_device(BOB, "phone").await?,
     );
     let file = upload(&cluster, &ann, FILE_BYTES).await?;
-    let backups = Backups::of(&cluster).await?;
+    let backups = Backups::create(&cluster).await?;
     let write = async |backups: &Backups| backups.run(&["backup"], &["--keep-last", "2"]).await;
     write(&backups).await?.expect(cli::OK)?;
-    let copy = objects(&backups, "files")?.pop().context("no file")?;
-    let sealed = fs::read(&copy)?;
+    let copy = list_objects(&backups, "files")?.pop().context("no file")?;
+    let encrypted = fs::read(&copy)?;
     write(&backups).await?.expect(cli::OK)?;
-    ensure!(fs::read(&copy)? == sealed, "the file was copied again");
+    ensure!(fs::read(&copy)? == encrypted, "the file was copied again");
     account(&cluster, &bob)?.release(ANN, &file).await?;
     for files in [1, 0] {
         write(&backups).await?.expect(cli::OK)?;
-        ensure!(objects(&backups, "files")?.len() == files);
+        ensure!(list_objects(&backups, "files")?.len() == files);
     }
     let list = async || {
         anyhow::Ok(
@@ -296,11 +309,11 @@ async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
                 .stdout,
         )
     };
-    let kept = list().await?;
-    ensure!(kept.lines().count() == 2, "{kept}");
+    let listing = list().await?;
+    ensure!(listing.lines().count() == 2, "{listing}");
 
     let other_key = Backups {
-        key_file: Backups::of(&cluster).await?.key_file,
+        key_file: Backups::create(&cluster).await?.key_file,
         ..backups.clone()
     };
     write(&other_key).await?.expect(cli::REJECTED)?;
@@ -308,28 +321,31 @@ async fn old_backups_are_deleted_only_by_their_own_cluster() -> Result<()> {
     fs::remove_dir_all(cluster.local.node(1).data_dir())?;
     cluster.restart(1).await?;
     write(&backups).await?.expect(cli::REJECTED)?;
-    ensure!(list().await? == kept);
-    cluster.pass().await
+    ensure!(list().await? == listing);
+    cluster.finish().await
 }
 
 /// Goal: a copy of the admin token does not get the cluster's secret, which no change of the token
 /// would take back. A file that is damaged in the repository is copied again. A file that the
 /// cluster has lost is reported once, and does not fail all later backups.
 #[tokio::test]
-async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
+async fn backup_requires_the_secret_and_reports_missing_files() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     upload(&cluster, &ann, FILE_BYTES).await?;
     let (first, copy) = (
-        Backups::of(&cluster).await?,
+        Backups::create(&cluster).await?,
         cluster.directory().join("copied.token"),
     );
     fs::copy(cluster.local.node(1).admin_token_file(), &copy)?;
-    let thief = Backups {
+    let attacker = Backups {
         cli: first.cli.token(Some(copy)),
         ..first.clone()
     };
-    let output = thief.run(&["backup"], &[]).await?.expect(cli::REJECTED)?;
+    let output = attacker
+        .run(&["backup"], &[])
+        .await?
+        .expect(cli::REJECTED)?;
     ensure!(
         output.stderr.contains("cluster.secret"),
         "{}",
@@ -338,7 +354,7 @@ async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
 
     first.run(&["backup"], &[]).await?.expect(cli::OK)?;
     fs::write(
-        objects(&first, "files")?.pop().context("no file")?,
+        list_objects(&first, "files")?.pop().context("no file")?,
         "damaged",
     )?;
     first.run(&["backup"], &[]).await?.expect(cli::OK)?;
@@ -348,7 +364,7 @@ async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
         .expect(cli::OK)?;
 
     upload(&cluster, &ann, FILE_BYTES + 1).await?;
-    for file in test_cluster::files(&cluster.local.node(1).data_dir().join("media"))? {
+    for file in test_cluster::list_files(&cluster.local.node(1).data_dir().join("media"))? {
         fs::remove_file(file)?;
     }
     for code in [cli::UNAVAILABLE, cli::OK] {
@@ -363,17 +379,17 @@ async fn a_backup_needs_the_secret_and_says_what_it_lacks() -> Result<()> {
         .run(&["backup", "verify"], &[])
         .await?
         .expect(cli::REJECTED)?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Every audited change of an account is replayed or reported, by its log position. The erasure of
 /// Ann's first account is only milliseconds older than the backup, and must not hit her second one.
 #[tokio::test]
-async fn a_replay_applies_exactly_the_changes_that_the_backup_lacks() -> Result<()> {
+async fn replay_applies_exactly_the_changes_missing_from_the_backup() -> Result<()> {
     let mut cluster =
         TestCluster::start(setup().toml("[app]\nprivate_hosts = ['127.0.0.1']")).await?;
-    let backups = Backups::of(&cluster).await?;
-    let roost = async |words: &[&str]| backups.cli.run(words).await?.expect(cli::OK);
+    let backups = Backups::create(&cluster).await?;
+    let roost = async |args: &[&str]| backups.cli.run(args).await?.expect(cli::OK);
     for service in ["moved", "closed"] {
         roost(&["account", "webhook", service, "http://127.0.0.1:9/old"]).await?;
     }
@@ -389,7 +405,7 @@ async fn a_replay_applies_exactly_the_changes_that_the_backup_lacks() -> Result<
     cluster.add_device(BOB, "phone").await?;
 
     // The second restore has only the log of the first restored cluster.
-    for attention in [&["set-webhook", "add-device"][..], &["set-webhook"]] {
+    for needs_attention in [&["set-webhook", "add-device"][..], &["set-webhook"]] {
         let log = cluster.directory().join("admin.log");
         fs::copy(cluster.local.node(1).data_dir().join("admin.log"), &log)?;
         let options = ["--json", "--replay", &log.to_string_lossy()];
@@ -401,10 +417,12 @@ async fn a_replay_applies_exactly_the_changes_that_the_backup_lacks() -> Result<
         ensure!(lines.len() == fs::read_to_string(&log)?.lines().count());
         let flagged = lines.iter().filter(|line| line["needs_attention"] == true);
         ensure!(
-            flagged.map(|line| &line["command"]).eq(attention),
+            flagged.map(|line| &line["command"]).eq(needs_attention),
             "{report}"
         );
-        Client::connect(cluster.anywhere(&ann))?.ready().await?;
+        Client::connect(cluster.client_options(&ann))?
+            .ready()
+            .await?;
         for service in ["moved", "closed"] {
             let service = cluster
                 .admin()?
@@ -414,21 +432,21 @@ async fn a_replay_applies_exactly_the_changes_that_the_backup_lacks() -> Result<
             ensure!(service.is_some_and(|service| service.webhook.is_none()));
         }
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// The operator first restores the wrong backup. The lines that this copies into the new log are
 /// older than the right backup, and must not erase the account that was created after them.
 #[tokio::test]
-async fn a_second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
+async fn second_restore_skips_copied_lines_that_its_backup_includes() -> Result<()> {
     let mut cluster = TestCluster::start(setup()).await?;
-    let backups = Backups::of(&cluster).await?;
+    let backups = Backups::create(&cluster).await?;
     cluster.add_device(ANN, "old").await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     cluster.admin()?.remove_account(ANN).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    let real = cluster.admin()?.status().await?.cluster_id;
+    let original_id = cluster.admin()?.status().await?.cluster_id;
     for number in ["1", "2"] {
         let log = cluster.directory().join("admin.log");
         fs::copy(cluster.local.node(1).data_dir().join("admin.log"), &log)?;
@@ -439,21 +457,26 @@ async fn a_second_restore_skips_copied_lines_that_its_backup_includes() -> Resul
         )
         .await?;
     }
-    Client::connect(cluster.anywhere(&ann))?.ready().await?;
+    Client::connect(cluster.client_options(&ann))?
+        .ready()
+        .await?;
 
     // For all that the repository knows, this cluster is a rehearsal.
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
-    let (prune, delete) = (["backup", "prune"], ["--delete-cluster", &real, "--force"]);
+    let (prune, delete) = (
+        ["backup", "prune"],
+        ["--delete-cluster", &original_id, "--force"],
+    );
     backups
         .run(&prune, &delete[..2])
         .await?
         .expect(cli::REJECTED)?;
     backups.run(&prune, &delete).await?.expect(cli::OK)?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 #[tokio::test]
-async fn an_admin_command_fails_without_its_audit_log_while_messages_flow() -> Result<()> {
+async fn unwritable_audit_log_fails_admin_commands_but_not_messages() -> Result<()> {
     let cluster = TestCluster::start(setup()).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let log = cluster.local.node(1).data_dir().join("admin.log");
@@ -467,21 +490,21 @@ async fn an_admin_command_fails_without_its_audit_log_while_messages_flow() -> R
         .context("it was carried out")?;
     ensure!(error.to_string().contains("admin.log"), "{error}");
     send(&cluster, &ann, ANN, "the account still exists").await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// The node that serves the command is down for longer than the attempts for one file take.
 #[tokio::test]
-async fn a_backup_waits_for_its_node_and_reports_no_file_as_missing() -> Result<()> {
+async fn backup_waits_for_its_node_instead_of_reporting_missing_files() -> Result<()> {
     let mut cluster =
         TestCluster::start(setup().toml("[raft]\nsnapshot_bytes_per_second = 1048576")).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     upload(&cluster, &ann, FILE_BYTES).await?;
     upload(&cluster, &ann, 4 << 20).await?;
-    let backups = Backups::of(&cluster).await?;
+    let backups = Backups::create(&cluster).await?;
     let crash = async {
-        let has_a_file = async || Ok(objects(&backups, "files")?.pop());
-        until(LIMIT, "the first file is copied", has_a_file).await?;
+        let has_file = async || Ok(list_objects(&backups, "files")?.pop());
+        poll_until(STEP_TIMEOUT, "the first file is copied", has_file).await?;
         cluster.kill(1).await?;
         // This is the length of the outage that the command must survive, not a wait for an event.
         tokio::time::sleep(std::time::Duration::from_secs(15)).await;
@@ -502,30 +525,30 @@ async fn a_backup_waits_for_its_node_and_reports_no_file_as_missing() -> Result<
         "{}",
         output.stdout
     );
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: backups work with a bucket, and a restored cluster has its own copy of each file that was
 /// in one. The old cluster's copies are deleted only on request, and not while it may be running.
 #[tokio::test]
-async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
+async fn backup_in_a_bucket_restores_tiered_files() -> Result<()> {
     /// More than one piece of an upload.
     const BYTES: usize = 6 << 20;
     let bucket = Bucket::start().await?;
-    let settings = "[storage]\nreclaim_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
+    let settings = "[storage]\npurge_deadline_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
     let mut test_cluster = TestCluster::prepare(setup().toml(settings), |config| config)?;
-    bucket.open_to(&mut test_cluster);
+    bucket.configure(&mut test_cluster);
     test_cluster.restart(1).await?;
     let (ann, bob) = (
         test_cluster.add_device(ANN, "phone").await?,
         test_cluster.add_device(BOB, "phone").await?,
     );
     let file = upload(&test_cluster, &ann, BYTES).await?;
-    until(LIMIT, "the file is only in the bucket", async || {
-        Ok((copies(&test_cluster, &[1])? == 0).then_some(()))
+    poll_until(STEP_TIMEOUT, "the file is only in the bucket", async || {
+        Ok((count_copies(&test_cluster, &[1])? == 0).then_some(()))
     })
     .await?;
-    let mut backups = Backups::of(&test_cluster).await?;
+    let mut backups = Backups::create(&test_cluster).await?;
     backups.cli = backups.cli.env(bucket.env());
     "s3://pictures/backups".clone_into(&mut backups.location);
     backups.run(&["backup"], &[]).await?.expect(cli::REJECTED)?;
@@ -543,40 +566,48 @@ async fn a_backup_in_a_bucket_restores_the_files_of_a_bucket() -> Result<()> {
     restore(&mut test_cluster, &backups, &[]).await?;
     let new = test_cluster.admin()?.status().await?.cluster_id;
     let delete = async |cluster: &str, options: &[&str]| {
-        let words = [
+        let args = [
             "bucket",
             "delete",
             "s3://pictures/roost",
             "--cluster",
             cluster,
         ];
-        backups.cli.run(&[&words, options].concat()).await
+        backups.cli.run(&[&args, options].concat()).await
     };
     for running in [&old, &new] {
         delete(running, &[]).await?.expect(cli::REJECTED)?;
     }
     bucket.delete_heartbeat(&old).await?;
     delete(&old, &["--dry-run"]).await?.expect(cli::OK)?;
-    ensure!(bucket.files().await? == 2, "each cluster has its own copy");
+    ensure!(
+        bucket.file_count().await? == 2,
+        "each cluster has its own copy"
+    );
     delete(&old, &[]).await?.expect(cli::OK)?;
-    ensure!(bucket.files().await? == 1, "the old cluster's copy is left");
+    ensure!(
+        bucket.file_count().await? == 1,
+        "the old cluster's copy is left"
+    );
     let saved = account(&test_cluster, &bob)?
         .download(ANN, &file, test_cluster.directory(), |_, _| ())
         .await?;
-    ensure!(fs::read(saved)? == content(BYTES), "the file has changed");
-    test_cluster.pass().await
+    ensure!(
+        fs::read(saved)? == file_content(BYTES),
+        "the file has changed"
+    );
+    test_cluster.finish().await
 }
 
 /// Goal: backups of earlier versions stay readable.
 #[tokio::test]
-async fn the_recorded_backup_is_restored() -> Result<()> {
-    let recorded =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/server/tests/golden/backup-1");
+async fn restores_golden_backup() -> Result<()> {
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/server/tests/golden/backup-1");
     let mut cluster = TestCluster::prepare(setup(), |config| config)?;
     let backups = Backups {
-        location: recorded.display().to_string(),
-        key_file: recorded.join("sample.key"),
-        ..Backups::of(&cluster).await?
+        location: golden.display().to_string(),
+        key_file: golden.join("sample.key"),
+        ..Backups::create(&cluster).await?
     };
     let output = restore(&mut cluster, &backups, &[]).await?;
     ensure!(
@@ -585,25 +616,25 @@ async fn the_recorded_backup_is_restored() -> Result<()> {
         output.stdout
     );
     cluster.queued_entries(BOB).await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: between two devices of the SDK, a restoration loses nothing and shows nothing twice. The program has the steps and the checks.
 #[tokio::test]
-async fn the_sdk_sends_again_what_the_backup_lacks() -> Result<()> {
-    const PROGRAM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/restore.mjs");
+async fn sdk_resends_messages_missing_from_the_backup() -> Result<()> {
+    const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/restore.mjs");
     let mut cluster = TestCluster::start(setup()).await?;
-    let mut words = vec![cluster.directory().display().to_string()];
+    let mut args = vec![cluster.directory().display().to_string()];
     for user in [ANN, BOB] {
         let code = account(&cluster, &cluster.add_device(user, "phone").await?)?
             .create_link_code()
             .await?;
-        words.extend([user.to_owned(), code.code]);
+        args.extend([user.to_owned(), code.code]);
     }
-    words.push(cluster.local.node(1).web_url());
+    args.push(cluster.local.node(1).web_url());
     let step = async |step: &str| {
         let mut node = Command::new("node");
-        node.args(["--no-warnings", PROGRAM]).args(&words);
+        node.args(["--no-warnings", SCRIPT]).args(&args);
         let mut child = node
             .stdin(std::process::Stdio::piped())
             .kill_on_drop(true)
@@ -612,16 +643,18 @@ async fn the_sdk_sends_again_what_the_backup_lacks() -> Result<()> {
         input.write_all(format!("{step}\n").as_bytes()).await?;
         drop(input);
         ensure!(
-            within(LIMIT, step, child.wait()).await??.success(),
+            with_timeout(STEP_TIMEOUT, step, child.wait())
+                .await??
+                .success(),
             "the step `{step}` has failed"
         );
         Ok(())
     };
     step("before").await?;
-    let backups = Backups::of(&cluster).await?;
+    let backups = Backups::create(&cluster).await?;
     backups.run(&["backup"], &[]).await?.expect(cli::OK)?;
     step("after").await?;
     restore(&mut cluster, &backups, &[]).await?;
     step("restored").await?;
-    cluster.pass().await
+    cluster.finish().await
 }

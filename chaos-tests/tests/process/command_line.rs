@@ -6,14 +6,14 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
-pub(crate) async fn stage() -> Result<(TestCluster, Cli)> {
+pub(crate) async fn start_with_users() -> Result<(TestCluster, Cli)> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
@@ -31,8 +31,8 @@ pub(crate) fn column<'a>(lines: &'a [Value], name: &str) -> Vec<&'a Value> {
 /// Goal: messages to an offline user wait, and arrive in order. Method: one message as an argument and four from standard
 /// input under one `--id`, then `listen`. A second `listen` finds no messages and times out.
 #[tokio::test]
-async fn messages_wait_for_an_offline_recipient() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn messages_are_queued_for_an_offline_recipient() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let sent = cli
         .run(&["send", "--as", ANN, "--to", BOB, "hello", "--json"])
         .await?
@@ -44,9 +44,9 @@ async fn messages_wait_for_an_offline_recipient() -> Result<()> {
         "{sent:?}"
     );
 
-    let words = ["send", "--as", ANN, "--to", BOB, "--id", "x", "--json"];
+    let args = ["send", "--as", ANN, "--to", BOB, "--id", "x", "--json"];
     let piped = cli
-        .run_with_input(&words, "one\ntwo\nthree\nfour\n".as_bytes())
+        .run_with_input(&args, "one\ntwo\nthree\nfour\n".as_bytes())
         .await?
         .expect(cli::OK)?
         .json()?;
@@ -57,19 +57,19 @@ async fn messages_wait_for_an_offline_recipient() -> Result<()> {
     ensure!(column(&piped, "seq") == [2, 3, 4, 5], "{piped:?}");
 
     let listen = ["listen", "--as", BOB, "--count", "5", "--json"];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     let bodies = ["hello", "one", "two", "three", "four"];
-    ensure!(column(&came, "body") == bodies, "{came:?}");
-    ensure!(column(&came, "seq") == [1, 2, 3, 4, 5], "{came:?}");
-    ensure!(column(&came, "from") == [ANN; 5], "{came:?}");
-    ensure!(column(&came, "kind") == ["text"; 5], "{came:?}");
+    ensure!(column(&received, "body") == bodies, "{received:?}");
+    ensure!(column(&received, "seq") == [1, 2, 3, 4, 5], "{received:?}");
+    ensure!(column(&received, "from") == [ANN; 5], "{received:?}");
+    ensure!(column(&received, "kind") == ["text"; 5], "{received:?}");
     ensure!(
-        came[0]["sent_at_ms"].is_u64() && !came[0]["device"].is_null(),
-        "{came:?}"
+        received[0]["sent_at_ms"].is_u64() && !received[0]["device"].is_null(),
+        "{received:?}"
     );
 
     cluster.wait_queued(BOB, 0).await?;
-    let words = [
+    let args = [
         "listen",
         "--as",
         BOB,
@@ -79,19 +79,19 @@ async fn messages_wait_for_an_offline_recipient() -> Result<()> {
         "1s",
         "--json",
     ];
-    let nothing = cli.run(&words).await?.expect(cli::TIMED_OUT)?;
-    ensure!(nothing.stdout.is_empty(), "{nothing:?}");
-    cluster.pass().await
+    let empty = cli.run(&args).await?.expect(cli::TIMED_OUT)?;
+    ensure!(empty.stdout.is_empty(), "{empty:?}");
+    cluster.finish().await
 }
 
 /// Goal: waiting for ticks works and does not disturb other sessions. Method: Ann's phone listens during the whole test.
 /// Meanwhile the same phone sends and waits for *delivered*, then for *read*. Its listening session must stay connected, and
 /// print Bob's answer once. Sending the same id again is answered from stored state, without a second entry.
 #[tokio::test]
-async fn ticks_beside_a_running_listen_of_the_same_device() -> Result<()> {
-    let (cluster, cli) = stage().await?;
-    let mut anns = cli.start(&["listen", "--as", ANN, "--timeout", "60s", "--json"])?;
-    let mut bobs = cli.start(&[
+async fn waiting_for_receipts_does_not_displace_a_listening_session() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
+    let mut ann_listener = cli.start(&["listen", "--as", ANN, "--timeout", "60s", "--json"])?;
+    let mut bob_listener = cli.start(&[
         "listen",
         "--as",
         BOB,
@@ -103,10 +103,10 @@ async fn ticks_beside_a_running_listen_of_the_same_device() -> Result<()> {
     let send = |until: &'static str| {
         let cli = cli.clone();
         async move {
-            let words = [
+            let args = [
                 "send", "--as", ANN, "--to", BOB, "hello", "--id", "a", "--until", until, "--json",
             ];
-            let lines = cli.run(&words).await?.expect(cli::OK)?.json()?;
+            let lines = cli.run(&args).await?.expect(cli::OK)?.json()?;
             lines.into_iter().next().context("no line for the message")
         }
     };
@@ -119,40 +119,46 @@ async fn ticks_beside_a_running_listen_of_the_same_device() -> Result<()> {
     );
     let read = send("read").await?;
     ensure!(read["status"] == "read", "{read}");
-    let again = send("delivered").await?;
+    let repeated = send("delivered").await?;
     ensure!(
-        again["status"] == "read" && again["seq"] == first["seq"],
-        "{again} after {first}"
+        repeated["status"] == "read" && repeated["seq"] == first["seq"],
+        "{repeated} after {first}"
     );
-    ensure!(bobs.json(LIMIT).await?["id"] == "a", "Bob's first entry");
+    ensure!(
+        bob_listener.json(STEP_TIMEOUT).await?["id"] == "a",
+        "Bob's first entry"
+    );
 
     cli.run(&["send", "--as", BOB, "--to", ANN, "and you?"])
         .await?
         .expect(cli::OK)?;
-    let response = anns.json(LIMIT).await?;
+    let response = ann_listener.json(STEP_TIMEOUT).await?;
     ensure!(response["body"] == "and you?", "{response}");
     cli.run(&["send", "--as", ANN, "--to", BOB, "bye", "--id", "b"])
         .await?
         .expect(cli::OK)?;
-    let next = bobs.json(LIMIT).await?;
+    let next = bob_listener.json(STEP_TIMEOUT).await?;
     ensure!(
         next["id"] == "b" && next["seq"] == 2,
         "a second entry of the same id: {next}"
     );
-    ensure!(!anns.ended()?, "the listening session was displaced");
-    anns.kill().await?;
-    bobs.kill().await?;
-    cluster.pass().await
+    ensure!(
+        !ann_listener.has_exited()?,
+        "the listening session was displaced"
+    );
+    ann_listener.kill().await?;
+    bob_listener.kill().await?;
+    cluster.finish().await
 }
 
 /// Goal: one invalid line does not stop the others, and is reported in its place. Method: three lines, of which the second
 /// exceeds the limit of a body.
 #[tokio::test]
-async fn a_rejected_line_does_not_stop_the_rest() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn rejected_line_does_not_stop_later_lines() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let input = format!("first\n{}\nlast\n", "x".repeat(64 * 1024 + 1));
-    let words = ["send", "--as", ANN, "--to", BOB, "--id", "m", "--json"];
-    let output = cli.run_with_input(&words, input.as_bytes()).await?;
+    let args = ["send", "--as", ANN, "--to", BOB, "--id", "m", "--json"];
+    let output = cli.run_with_input(&args, input.as_bytes()).await?;
     let lines = output.expect(cli::REJECTED)?.json()?;
     ensure!(column(&lines, "id") == ["m-1", "m-2", "m-3"], "{lines:?}");
     ensure!(
@@ -164,16 +170,19 @@ async fn a_rejected_line_does_not_stop_the_rest() -> Result<()> {
         "{lines:?}"
     );
     let listen = ["listen", "--as", BOB, "--count", "2", "--json"];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
-    ensure!(column(&came, "body") == ["first", "last"], "{came:?}");
-    cluster.pass().await
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    ensure!(
+        column(&received, "body") == ["first", "last"],
+        "{received:?}"
+    );
+    cluster.finish().await
 }
 
 /// Goal: each exit code has its documented meaning, with one clear line on standard error. Method: each kind of failure
 /// once.
 #[tokio::test]
-async fn exit_codes() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn exit_codes_have_their_documented_meaning() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let send = ["send", "--as", ANN, "--to", BOB, "hello", "--timeout", "3s"];
 
     let unknown = ["send", "--as", ANN, "--to", "+15559999", "hello", "--json"];
@@ -183,70 +192,73 @@ async fn exit_codes() -> Result<()> {
         "{lines:?}"
     );
 
-    let stranger = ["send", "--as", "+15558888", "--to", BOB, "hello"];
-    cli.run(&stranger).await?.expect(cli::CREDENTIALS)?;
+    let unknown_sender = ["send", "--as", "+15558888", "--to", BOB, "hello"];
+    cli.run(&unknown_sender).await?.expect(cli::CREDENTIALS)?;
 
-    let nowhere = cli.through("http://127.0.0.1:9");
-    one_clear_line(&nowhere.run(&send).await?.expect(cli::UNAVAILABLE)?)?;
+    let unreachable = cli.with_server("http://127.0.0.1:9");
+    expect_one_error_line(&unreachable.run(&send).await?.expect(cli::UNAVAILABLE)?)?;
 
-    one_clear_line(&cli.run(&["send", "--as", ANN]).await?.expect(cli::USAGE)?)?;
+    expect_one_error_line(&cli.run(&["send", "--as", ANN]).await?.expect(cli::USAGE)?)?;
     cli.run(&["send", "--no-such-flag"])
         .await?
         .expect(cli::USAGE)?;
 
     let add = ["account", "add", "+15550009", "--device", "phone"];
     let no_token = cli.token(None);
-    one_clear_line(&no_token.run(&add).await?.expect(cli::CREDENTIALS)?)?;
+    expect_one_error_line(&no_token.run(&add).await?.expect(cli::CREDENTIALS)?)?;
     let wrong_token = cluster.directory().join("wrong.token");
     fs::write(&wrong_token, "not the token")?;
     let wrong_token = cli.token(Some(wrong_token));
     wrong_token.run(&add).await?.expect(cli::CREDENTIALS)?;
 
-    give_wrong_key(&cli)?;
-    one_clear_line(&cli.run(&send).await?.expect(cli::CREDENTIALS)?)?;
+    corrupt_key(&cli)?;
+    expect_one_error_line(&cli.run(&send).await?.expect(cli::CREDENTIALS)?)?;
     ensure!(
         cluster.queued_entries(BOB).await? == 0,
         "a rejected send left an entry"
     );
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: every command reports a wrong `--server` as such, and never uses another protocol than the one
 /// asked for. Found: `https://` was treated as `http://`, and `status` reported the port for other nodes as a broken server.
 /// Method: addresses with an unknown scheme, and the node's other ports.
 #[tokio::test]
-async fn a_wrong_server_is_told() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn reports_wrong_server_address() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let node = cluster.local.node(1);
     let client = node.client_address();
-    for (server, code, says) in [
+    for (server, code, expected_text) in [
         (format!("https://{client}"), cli::UNAVAILABLE, "-server"),
         (format!("ftp://{client}"), cli::USAGE, "host:port"),
         (node.peer_address().to_string(), cli::UNAVAILABLE, "-server"),
         (node.http_address().to_string(), cli::UNAVAILABLE, "-server"),
     ] {
-        let wrong = cli.through(server.clone()).admin_through(server);
-        for words in [
+        let wrong = cli.with_server(server.clone()).with_admin_server(server);
+        for args in [
             &["send", "--as", ANN, "--to", BOB, "hello", "--timeout", "2s"][..],
             &["listen", "--as", BOB, "--timeout", "2s"],
             &["chat", "--as", ANN, BOB],
             &["account", "list"],
             &["status"],
         ] {
-            let output = wrong.run_with_input(words, b"hello\n").await?;
-            let output = output.expect(code).with_context(|| words.join(" "))?;
-            one_clear_line(&output)?;
-            ensure!(output.stderr.contains(says), "{words:?}: {output:?}");
+            let output = wrong.run_with_input(args, b"hello\n").await?;
+            let output = output.expect(code).with_context(|| args.join(" "))?;
+            expect_one_error_line(&output)?;
+            ensure!(
+                output.stderr.contains(expected_text),
+                "{args:?}: {output:?}"
+            );
         }
     }
     ensure!(
         cluster.queued_entries(BOB).await? == 0,
         "a message was sent"
     );
-    cluster.pass().await
+    cluster.finish().await
 }
 
-pub(crate) fn one_clear_line(output: &cli::Output) -> Result<()> {
+pub(crate) fn expect_one_error_line(output: &cli::Output) -> Result<()> {
     ensure!(
         output.stderr.trim().lines().count() == 1,
         "not one line: {}",
@@ -256,7 +268,7 @@ pub(crate) fn one_clear_line(output: &cli::Output) -> Result<()> {
 }
 
 /// Replaces the first byte of Ann's key.
-fn give_wrong_key(cli: &Cli) -> Result<()> {
+fn corrupt_key(cli: &Cli) -> Result<()> {
     let file = cli.credentials_file(ANN, "phone");
     let mut credentials: Value = serde_json::from_slice(&fs::read(&file)?)?;
     let key = credentials["key"].as_str().context("the key is no text")?;
@@ -269,30 +281,30 @@ fn give_wrong_key(cli: &Cli) -> Result<()> {
 /// Goal: accounts can be added, listed and removed, and only their owner can read the secrets. Method: check file modes,
 /// `list` before and after `remove`, and a message to the removed account.
 #[tokio::test]
-async fn accounts_come_and_go() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn adds_lists_and_removes_accounts() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let token = cluster.local.node(1).admin_token_file();
     let data = token.parent().context("no data directory")?;
     let mut files = vec![cli.credentials_file(ANN, "phone"), data.to_owned()];
     while let Some(file) = files.pop() {
         // The store may have deleted a file meanwhile.
-        let Ok(known) = fs::metadata(&file) else {
+        let Ok(metadata) = fs::metadata(&file) else {
             continue;
         };
-        let mode = known.permissions().mode() & 0o777;
-        let wanted = if known.is_dir() { 0o700 } else { 0o600 };
-        ensure!(mode == wanted, "{} has mode {mode:o}", file.display());
-        if known.is_dir() {
-            let inside = fs::read_dir(&file)?.map(|entry| Ok(entry?.path()));
-            files.extend(inside.collect::<Result<Vec<_>>>()?);
+        let mode = metadata.permissions().mode() & 0o777;
+        let expected = if metadata.is_dir() { 0o700 } else { 0o600 };
+        ensure!(mode == expected, "{} has mode {mode:o}", file.display());
+        if metadata.is_dir() {
+            let children = fs::read_dir(&file)?.map(|entry| Ok(entry?.path()));
+            files.extend(children.collect::<Result<Vec<_>>>()?);
         }
     }
     cli.run(&["account", "add", ANN, "--device", "laptop"])
         .await?
         .expect(cli::OK)?;
-    let listed = cli.run(&["account", "list"]).await?.expect(cli::OK)?.stdout;
+    let listing = cli.run(&["account", "list"]).await?.expect(cli::OK)?.stdout;
     for word in [ANN, BOB, "phone", "laptop"] {
-        ensure!(listed.contains(word), "{word} is not in {listed}");
+        ensure!(listing.contains(word), "{word} is not in {listing}");
     }
     // The user has two devices, and the command names none.
     let ambiguous = cli.run(&["send", "--as", ANN, "--to", BOB, "x"]).await?;
@@ -305,27 +317,27 @@ async fn accounts_come_and_go() -> Result<()> {
     cli.run(&["account", "remove", BOB])
         .await?
         .expect(cli::OK)?;
-    let listed = cli.run(&["account", "list"]).await?.expect(cli::OK)?.stdout;
-    ensure!(!listed.contains(BOB), "{BOB} is still in {listed}");
-    let gone = ["send", "--as", &laptop, "--to", BOB, "x", "--json"];
-    let lines = cli.run(&gone).await?.expect(cli::REJECTED)?.json()?;
+    let listing = cli.run(&["account", "list"]).await?.expect(cli::OK)?.stdout;
+    ensure!(!listing.contains(BOB), "{BOB} is still in {listing}");
+    let to_removed = ["send", "--as", &laptop, "--to", BOB, "x", "--json"];
+    let lines = cli.run(&to_removed).await?.expect(cli::REJECTED)?.json()?;
     ensure!(lines[0]["code"] == "NOT_FOUND", "{lines:?}");
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: an interrupted `account add` leaves no device without credentials. Method: the node's answers are lost in transit.
 /// First the command is killed with -9 after the device was created, and the same command then completes the work. Then the
 /// connection breaks instead, and the command completes by itself on another connection.
 #[tokio::test]
-async fn account_add_survives_a_kill_and_a_lost_answer() -> Result<()> {
+async fn account_add_survives_a_kill_and_a_lost_response() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     let node = cluster.local.node(1);
 
-    let deaf = Deaf::before(node.admin_address()).await?;
+    let proxy = ResponseDroppingProxy::start(node.admin_address()).await?;
     let add = ["account", "add", ANN, "--device", "phone"];
-    let killed = cli.admin_through(deaf.url()).start(&add)?;
-    wait_devices(&cluster, ANN, 1).await?;
+    let killed = cli.with_admin_server(proxy.url()).start(&add)?;
+    wait_for_devices(&cluster, ANN, 1).await?;
     killed.kill().await?;
     ensure!(
         !cli.credentials_file(ANN, "phone").exists(),
@@ -334,23 +346,23 @@ async fn account_add_survives_a_kill_and_a_lost_answer() -> Result<()> {
     cli.run(&add).await?.expect(cli::OK)?;
 
     let add = ["account", "add", BOB, "--device", "phone"];
-    let cut = cli.admin_through(deaf.url()).start(&add)?;
-    wait_devices(&cluster, BOB, 1).await?;
-    deaf.cut();
-    cut.finish(LIMIT).await?;
+    let interrupted = cli.with_admin_server(proxy.url()).start(&add)?;
+    wait_for_devices(&cluster, BOB, 1).await?;
+    proxy.disconnect();
+    interrupted.finish(STEP_TIMEOUT).await?;
 
     for user in [ANN, BOB] {
         ensure!(
-            devices(&cluster, user).await? == 1,
+            device_count(&cluster, user).await? == 1,
             "{user} has another device"
         );
         let send = ["send", "--as", user, "--to", user, "mine"];
         cli.run(&send).await?.expect(cli::OK)?;
-        let left = fs::read_dir(cli.credentials().join(user))?.count();
-        ensure!(left == 1, "{left} files are left for {user}");
+        let remaining = fs::read_dir(cli.credentials().join(user))?.count();
+        ensure!(remaining == 1, "{remaining} files are left for {user}");
     }
     // A repeated command reports that the device exists, and changes nothing.
-    one_clear_line(&cli.run(&add).await?.expect(cli::USAGE)?)?;
+    expect_one_error_line(&cli.run(&add).await?.expect(cli::USAGE)?)?;
 
     // Removing again also succeeds. Then the name is free for a device with another key.
     let remove = ["account", "remove", BOB, "--device", "phone"];
@@ -363,10 +375,10 @@ async fn account_add_survives_a_kill_and_a_lost_answer() -> Result<()> {
         fs::read(cli.credentials_file(BOB, "phone"))? != key,
         "the removed device is back"
     );
-    cluster.pass().await
+    cluster.finish().await
 }
 
-async fn devices(cluster: &TestCluster, user: &str) -> Result<usize> {
+async fn device_count(cluster: &TestCluster, user: &str) -> Result<usize> {
     let mut devices = 0;
     cluster
         .admin()?
@@ -379,30 +391,33 @@ async fn devices(cluster: &TestCluster, user: &str) -> Result<usize> {
     Ok(devices)
 }
 
-async fn wait_devices(cluster: &TestCluster, user: &str, wanted: usize) -> Result<()> {
-    until(LIMIT, "a new device", async || {
-        Ok((devices(cluster, user).await? == wanted).then_some(()))
+async fn wait_for_devices(cluster: &TestCluster, user: &str, expected: usize) -> Result<()> {
+    poll_until(STEP_TIMEOUT, "a new device", async || {
+        Ok((device_count(cluster, user).await? == expected).then_some(()))
     })
     .await
 }
 
 /// A relay that forwards requests to a node and drops its answers. After the cut, it forwards answers on new connections.
-struct Deaf {
+struct ResponseDroppingProxy {
     address: SocketAddr,
-    cut: watch::Sender<bool>,
+    disconnect: watch::Sender<bool>,
 }
 
-impl Deaf {
-    async fn before(node: SocketAddr) -> Result<Self> {
+impl ResponseDroppingProxy {
+    async fn start(node: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        let (cut, is_cut) = watch::channel(false);
+        let (disconnect, is_disconnected) = watch::channel(false);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(carry(client, node, is_cut.clone()));
+                tokio::spawn(forward(client, node, is_disconnected.clone()));
             }
         });
-        Ok(Self { address, cut })
+        Ok(Self {
+            address,
+            disconnect,
+        })
     }
 
     fn url(&self) -> String {
@@ -410,27 +425,27 @@ impl Deaf {
     }
 
     /// Breaks all connections.
-    fn cut(&self) {
-        self.cut.send_replace(true);
+    fn disconnect(&self) {
+        self.disconnect.send_replace(true);
     }
 }
 
-async fn carry(
+async fn forward(
     mut client: TcpStream,
     node: SocketAddr,
-    mut is_cut: watch::Receiver<bool>,
+    mut is_disconnected: watch::Receiver<bool>,
 ) -> Result<()> {
     let mut node = TcpStream::connect(node).await?;
-    if *is_cut.borrow() {
+    if *is_disconnected.borrow() {
         tokio::io::copy_bidirectional(&mut client, &mut node).await?;
         return Ok(());
     }
-    let (mut responses, mut questions) = node.split();
-    let mut nowhere = tokio::io::sink();
+    let (mut responses, mut requests) = node.split();
+    let mut sink = tokio::io::sink();
     tokio::select! {
-        _ = tokio::io::copy(&mut client, &mut questions) => {}
-        _ = tokio::io::copy(&mut responses, &mut nowhere) => {}
-        _ = is_cut.wait_for(|cut| *cut) => {}
+        _ = tokio::io::copy(&mut client, &mut requests) => {}
+        _ = tokio::io::copy(&mut responses, &mut sink) => {}
+        _ = is_disconnected.wait_for(|cut| *cut) => {}
     }
     Ok(())
 }
@@ -438,8 +453,8 @@ async fn carry(
 /// Goal: every line is one message, whatever it contains, and does not affect the others. Method: lines that are empty, end
 /// with a carriage return, are no UTF-8, are too long for the server and for the reader, and a last line without a line end.
 #[tokio::test]
-async fn every_line_is_a_message() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn every_input_line_is_one_message() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let long = [b"x".repeat(64 * 1024 + 1), b"y".repeat((4 << 20) + 1)];
     let lines: [&[u8]; 6] = [
         b"",
@@ -449,12 +464,12 @@ async fn every_line_is_a_message() -> Result<()> {
         &long[1],
         "last, hé".as_bytes(),
     ];
-    let words = ["send", "--as", ANN, "--to", BOB, "--id", "w", "--json"];
-    let output = cli.run_with_input(&words, &lines.join(&b'\n')).await?;
+    let args = ["send", "--as", ANN, "--to", BOB, "--id", "w", "--json"];
+    let output = cli.run_with_input(&args, &lines.join(&b'\n')).await?;
     let sent = output.expect(cli::REJECTED)?.json()?;
-    let (ok, no) = ("accepted", "rejected");
+    let (accepted, rejected) = ("accepted", "rejected");
     ensure!(
-        column(&sent, "status") == [ok, ok, ok, no, no, ok],
+        column(&sent, "status") == [accepted, accepted, accepted, rejected, rejected, accepted],
         "{sent:?}"
     );
     ensure!(
@@ -473,25 +488,27 @@ async fn every_line_is_a_message() -> Result<()> {
     ensure!(sent.iter().all(|line| keys(line) == fields), "{sent:?}");
 
     let listen = ["listen", "--as", BOB, "--count", "4", "--json"];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     ensure!(
-        came[0]["body"] == "" && came[1]["body"] == "dos\r",
-        "{came:?}"
+        received[0]["body"] == "" && received[1]["body"] == "dos\r",
+        "{received:?}"
     );
     ensure!(
-        came[2]["kind"] == "data" && came[2]["body_base64"] == "//4=" && came[2]["body"].is_null(),
-        "{came:?}"
+        received[2]["kind"] == "data"
+            && received[2]["body_base64"] == "//4="
+            && received[2]["body"].is_null(),
+        "{received:?}"
     );
-    ensure!(came[3]["body"] == "last, hé", "{came:?}");
+    ensure!(received[3]["body"] == "last, hé", "{received:?}");
     let fields = ["body", "device", "from", "id", "kind", "sent_at_ms", "seq"];
-    ensure!(keys(&came[3]) == fields, "{came:?}");
-    cluster.pass().await
+    ensure!(keys(&received[3]) == fields, "{received:?}");
+    cluster.finish().await
 }
 
 /// Goal: `status --json` has the documented format. Method: check the fields that scripts read, on one node.
 #[tokio::test]
-async fn status_for_scripts() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn status_json_has_the_documented_format() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     cli.run(&["send", "--as", ANN, "--to", BOB, "hello"])
         .await?
         .expect(cli::OK)?;
@@ -534,5 +551,5 @@ async fn status_for_scripts() -> Result<()> {
     }
     let completions = cli.run(&["completions", "bash"]).await?.expect(cli::OK)?;
     ensure!(completions.stdout.contains("complete "), "{completions:?}");
-    cluster.pass().await
+    cluster.finish().await
 }

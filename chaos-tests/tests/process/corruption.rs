@@ -7,45 +7,45 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
-use roost_chaos_tests::workload::{self, Plan};
+use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_chaos_tests::workload::{self, WorkloadConfig};
 use roost_client::Credentials;
 
-use crate::file_search::{Marks, Piece, copy_tree, files, flip_bit, random_bodies};
-use crate::{ANN, BOB, CAROL, LIMIT};
+use crate::file_search::{BodyMarkers, Piece, copy_tree, flip_bit, list_files, random_bodies};
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const BODY_BYTES: usize = 4 << 10;
 const MESSAGES: usize = 30;
-const DAMAGED: &str = "damaged";
+const CORRUPTION_KEYWORD: &str = "damaged";
 const SHARDS: u32 = 4;
 const META: u32 = u32::MAX;
 /// Memory is flushed to table files, and deleted messages are removed from them, within seconds.
-const TABLES_SOON: &str = "[storage]\nreclaim_ms = 9000\n";
+const FAST_FLUSH_SETTINGS: &str = "[storage]\npurge_deadline_ms = 9000\n";
 /// A user who receives what other users send.
 const READER: &str = "+15550004";
 /// Other users, who keep sending and receiving.
-const BUSY: [&str; 3] = ["+15551001", "+15551002", "+15551003"];
-const LOAD: Plan = Plan {
+const BUSY_USERS: [&str; 3] = ["+15551001", "+15551002", "+15551003"];
+const LOAD: WorkloadConfig = WorkloadConfig {
     seed: 11,
     messages: 600,
     pipeline: 8,
     clients: 3,
-    limit: Duration::from_secs(120),
+    timeout: Duration::from_secs(120),
 };
 
 /// A cluster with offline users who have queued messages.
-struct Stage {
+struct Fixture {
     cluster: TestCluster,
-    sender: Witness,
+    sender: RecordingClient,
     offline: Vec<Credentials>,
     bodies: Vec<Vec<u8>>,
-    each: usize,
+    sent_per_user: usize,
     /// The write-ahead log of each node, and the number of its bytes that are certainly synced.
     synced: Vec<(PathBuf, u64)>,
 }
 
-impl Stage {
+impl Fixture {
     async fn start() -> Result<Self> {
         Self::start_for(&[BOB, CAROL]).await
     }
@@ -55,73 +55,78 @@ impl Stage {
     }
 
     async fn start_with(setup: Setup, users: &[&str]) -> Result<Self> {
-        let cluster = TestCluster::start(setup.shards(SHARDS).alone()).await?;
+        let cluster = TestCluster::start(setup.shards(SHARDS).exclusive()).await?;
         let ann = cluster.add_device(ANN, "phone").await?;
         let mut offline = Vec::new();
         for user in users {
             offline.push(cluster.add_device(user, "phone").await?);
         }
-        let mut stage = Self {
-            sender: Witness::connect(&cluster.history, cluster.anywhere(&ann))?,
+        let mut fixture = Self {
+            sender: RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?,
             cluster,
             offline,
             bodies: random_bodies(MESSAGES, BODY_BYTES),
-            each: 0,
+            sent_per_user: 0,
             synced: Vec::new(),
         };
-        stage.send("first").await?;
-        for node in stage.cluster.local.nodes() {
-            stage.synced.push(synced(&node.data_dir()).await?);
+        fixture.send("first").await?;
+        for node in fixture.cluster.local.nodes() {
+            fixture
+                .synced
+                .push(wait_for_wal_sync(&node.data_dir()).await?);
         }
-        Ok(stage)
+        Ok(fixture)
     }
 
     async fn send(&mut self, name: &str) -> Result<()> {
         for device in &self.offline {
             let sent = self
                 .sender
-                .send_all(&device.user, name, &self.bodies, LIMIT);
+                .send_all(&device.user, name, &self.bodies, STEP_TIMEOUT);
             sent.await?;
         }
-        self.each += self.bodies.len();
+        self.sent_per_user += self.bodies.len();
         Ok(())
     }
 
     /// Checks that every user receives every message.
-    async fn listen(self) -> Result<()> {
+    async fn verify_and_finish(self) -> Result<()> {
         self.receive().await?;
-        self.cluster.pass().await
+        self.cluster.finish().await
     }
 
     async fn receive(&self) -> Result<()> {
         for device in &self.offline {
-            let listener =
-                Witness::listen(&self.cluster.history, self.cluster.anywhere(device), None)?;
-            let deliveries = listener.receive(self.each, LIMIT).await?;
+            let listener = RecordingClient::listen(
+                &self.cluster.history,
+                self.cluster.client_options(device),
+                None,
+            )?;
+            let deliveries = listener.receive(self.sent_per_user, STEP_TIMEOUT).await?;
             listener
-                .ack(deliveries[self.each - 1].cursor(), LIMIT)
+                .ack(deliveries[self.sent_per_user - 1].cursor(), STEP_TIMEOUT)
                 .await?;
-            drained(&self.cluster.history, device);
+            record_drained(&self.cluster.history, device);
         }
         Ok(())
     }
 
     /// Users who must be served whatever happens to a node.
     async fn load(&self) -> Result<impl Future<Output = Result<workload::Totals>> + use<>> {
-        let mut cast = Vec::new();
-        for user in BUSY {
-            cast.push(self.cluster.add_device(user, "phone").await?);
+        let mut participants = Vec::new();
+        for user in BUSY_USERS {
+            participants.push(self.cluster.add_device(user, "phone").await?);
         }
         let (history, servers) = (self.cluster.history.clone(), self.cluster.servers());
-        Ok(async move { workload::run(&history, &servers, &cast, LOAD).await })
+        Ok(async move { workload::run(&history, &servers, &participants, LOAD).await })
     }
 
     /// Flips a bit in the middle of the synced part of a dead node's write-ahead log, and returns its position.
     fn flip_in_wal(&self, k: u16) -> Result<(PathBuf, u64)> {
         let (wal, synced) = self.synced[usize::from(k) - 1].clone();
         let middle = synced / 2;
-        let what = format!("one bit of {} flipped", wal.display());
-        self.cluster.fault(what);
+        let description = format!("one bit of {} flipped", wal.display());
+        self.cluster.record_fault(description);
         flip_bit(&wal, middle)?;
         Ok((wal, middle))
     }
@@ -134,9 +139,9 @@ impl Stage {
     }
 
     /// Replaces a dead node's data directory with a copy.
-    fn put_back(&self, k: u16, copy: &Path) -> Result<()> {
+    fn roll_back(&self, k: u16, copy: &Path) -> Result<()> {
         self.cluster
-            .fault(format!("node {k} gets an old copy back"));
+            .record_fault(format!("node {k} gets an old copy back"));
         let data_dir = self.cluster.local.node(k).data_dir();
         fs::remove_dir_all(&data_dir)?;
         fs::rename(copy, &data_dir).context("cannot move the copy")
@@ -144,47 +149,51 @@ impl Stage {
 
     /// Copies a node's data directory and starts the node again. Lets it run until the meta shard has recorded the start and
     /// messages have been accepted.
-    async fn live_on_after_a_copy(&mut self, k: u16) -> Result<PathBuf> {
+    async fn copy_and_keep_running(&mut self, k: u16) -> Result<PathBuf> {
         self.cluster.kill(k).await?;
         let copy = self.copy(k)?;
         let before = self.cluster.log(k)?.len();
         self.cluster.restart(k).await?;
-        until(LIMIT, "the meta shard hears of the start", async || {
-            let said = self.cluster.log(k)?;
-            Ok(said[before..].contains("announced").then_some(()))
-        })
+        poll_until(
+            STEP_TIMEOUT,
+            "the meta shard hears of the start",
+            async || {
+                let log = self.cluster.log(k)?;
+                Ok(log[before..].contains("announced").then_some(()))
+            },
+        )
         .await?;
         self.send("forgotten").await?;
         Ok(copy)
     }
 
     /// Starts a node that must reject to run and report the damage.
-    async fn start_rejected(&mut self, k: u16) -> Result<()> {
+    async fn expect_startup_failure(&mut self, k: u16) -> Result<()> {
         let before = self.cluster.log(k)?.len();
         let node = self.cluster.local.node_mut(k);
         node.start()?;
-        let status = within(LIMIT, "the end of the node", node.wait()).await??;
-        let said = self.cluster.log(k)?.split_off(before);
+        let status = with_timeout(STEP_TIMEOUT, "the end of the node", node.wait()).await??;
+        let log = self.cluster.log(k)?.split_off(before);
         ensure!(
-            !status.success() && said.contains(DAMAGED),
-            "{status}: {said}"
+            !status.success() && log.contains(CORRUPTION_KEYWORD),
+            "{status}: {log}"
         );
-        println!("{}", said.trim());
+        println!("{}", log.trim());
         Ok(())
     }
 }
 
 /// All files of a directory with their bytes.
-fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+fn read_files(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     let name = |file: &Path| file.strip_prefix(directory).map(Path::to_owned);
-    let files = files(directory)?.into_iter();
+    let files = list_files(directory)?.into_iter();
     files
         .map(|file| Ok((name(&file)?, fs::read(&file)?)))
         .collect()
 }
 
-fn wal(data_dir: &Path) -> Result<PathBuf> {
-    let logs = files(data_dir)?.into_iter();
+fn find_wal(data_dir: &Path) -> Result<PathBuf> {
+    let logs = list_files(data_dir)?.into_iter();
     let logs = logs.filter(|file| file.extension().is_some_and(|ext| ext == "log"));
     let largest = logs.max_by_key(|file| fs::metadata(file).map_or(0, |file| file.len()));
     largest.context("there is no write-ahead log")
@@ -192,22 +201,22 @@ fn wal(data_dir: &Path) -> Result<PathBuf> {
 
 /// Waits until a running node has synced all of its write-ahead log, and returns its length. One tick needs only a majority:
 /// right afterwards the third node's log may end in unsynced data, where damage would count as a torn tail.
-async fn synced(data_dir: &Path) -> Result<(PathBuf, u64)> {
-    const QUIET: Duration = Duration::from_millis(100);
-    let look = || {
-        let wal = wal(data_dir)?;
+async fn wait_for_wal_sync(data_dir: &Path) -> Result<(PathBuf, u64)> {
+    const QUIET_PERIOD: Duration = Duration::from_millis(100);
+    let inspect = || {
+        let wal = find_wal(data_dir)?;
         let log = fs::metadata(&wal)?;
         // Written after every successful sync.
-        let mark = fs::metadata(data_dir.join("store/SYNCED"))?.modified()?;
-        anyhow::Ok((wal, log.len(), log.modified()?, mark))
+        let synced_at = fs::metadata(data_dir.join("store/SYNCED"))?.modified()?;
+        anyhow::Ok((wal, log.len(), log.modified()?, synced_at))
     };
-    until(LIMIT, "a synced write-ahead log", async || {
-        let before = look()?;
-        tokio::time::sleep(QUIET).await;
-        let (wal, len, written, mark) = look()?;
-        let is_quiet = before == (wal.clone(), len, written, mark);
+    poll_until(STEP_TIMEOUT, "a synced write-ahead log", async || {
+        let before = inspect()?;
+        tokio::time::sleep(QUIET_PERIOD).await;
+        let (wal, len, written, synced_at) = inspect()?;
+        let is_quiet = before == (wal.clone(), len, written, synced_at);
         // A log that has just replaced another is younger than the last sync, and has no data to sync.
-        let is_synced = len == 0 || written <= mark;
+        let is_synced = len == 0 || written <= synced_at;
         Ok((is_quiet && is_synced).then_some((wal, len)))
     })
     .await
@@ -218,26 +227,26 @@ async fn synced(data_dir: &Path) -> Result<(PathBuf, u64)> {
 /// cluster. The node rejects to start and says why, also at a second start. After the bit is flipped back the node starts,
 /// so the rejection has changed no data.
 #[tokio::test]
-async fn a_cluster_of_one_node_rejects_a_damaged_write_ahead_log() -> Result<()> {
+async fn single_node_fails_to_start_with_corrupt_wal() -> Result<()> {
     const VICTIM: u16 = 1;
-    let mut stage = Stage::start_with(Setup::nodes(1), &[BOB, CAROL]).await?;
-    stage.send("second").await?;
-    stage.cluster.kill(VICTIM).await?;
-    let (wal, middle) = stage.flip_in_wal(VICTIM)?;
-    stage.start_rejected(VICTIM).await?;
-    stage.start_rejected(VICTIM).await?;
+    let mut fixture = Fixture::start_with(Setup::nodes(1), &[BOB, CAROL]).await?;
+    fixture.send("second").await?;
+    fixture.cluster.kill(VICTIM).await?;
+    let (wal, middle) = fixture.flip_in_wal(VICTIM)?;
+    fixture.expect_startup_failure(VICTIM).await?;
+    fixture.expect_startup_failure(VICTIM).await?;
     flip_bit(&wal, middle)?;
-    stage.cluster.restart(VICTIM).await?;
-    stage.listen().await
+    fixture.cluster.restart(VICTIM).await?;
+    fixture.verify_and_finish().await
 }
 
 /// Goal: damage to the synced part of the write-ahead log is never taken for a torn tail, and the node rebuilds itself with
 /// new replica ids. Method: see [`rebuild`]; one bit in the middle of the log of a dead node.
 #[tokio::test]
-async fn a_damaged_write_ahead_log_has_its_node_rebuilt() -> Result<()> {
-    rebuild(Stage::start().await?, async |stage, victim| {
-        stage.cluster.kill(victim).await?;
-        stage.flip_in_wal(victim).map(drop)
+async fn corrupt_wal_triggers_rebuild() -> Result<()> {
+    check_rebuild(Fixture::start().await?, async |fixture, victim| {
+        fixture.cluster.kill(victim).await?;
+        fixture.flip_in_wal(victim).map(drop)
     })
     .await
 }
@@ -245,13 +254,13 @@ async fn a_damaged_write_ahead_log_has_its_node_rebuilt() -> Result<()> {
 /// Goal: synced bytes that are missing at the end of the write-ahead log count as damage. Method: see [`rebuild`]; the last
 /// synced bytes of the log of a dead node are cut off, with everything after them.
 #[tokio::test]
-async fn a_write_ahead_log_that_lacks_synced_bytes_has_its_node_rebuilt() -> Result<()> {
-    rebuild(Stage::start().await?, async |stage, victim| {
-        stage.cluster.kill(victim).await?;
-        let (wal, synced) = &stage.synced[usize::from(victim) - 1];
+async fn truncated_synced_wal_triggers_rebuild() -> Result<()> {
+    check_rebuild(Fixture::start().await?, async |fixture, victim| {
+        fixture.cluster.kill(victim).await?;
+        let (wal, synced) = &fixture.synced[usize::from(victim) - 1];
         let file = File::options().write(true).open(wal)?;
-        let what = format!("the end of {} truncated", wal.display());
-        stage.cluster.fault(what);
+        let description = format!("the end of {} truncated", wal.display());
+        fixture.cluster.record_fault(description);
         file.set_len(synced - 5)?;
         Ok(())
     })
@@ -261,11 +270,11 @@ async fn a_write_ahead_log_that_lacks_synced_bytes_has_its_node_rebuilt() -> Res
 /// Goal: a node that has lost its store but not its identity never takes the place of its former replicas. Method: see
 /// [`rebuild`]; the store of a dead node is removed.
 #[tokio::test]
-async fn a_lost_store_has_its_node_rebuilt() -> Result<()> {
-    rebuild(Stage::start().await?, async |stage, victim| {
-        stage.cluster.kill(victim).await?;
-        stage.cluster.fault("its store is removed");
-        let data_dir = stage.cluster.local.node(victim).data_dir();
+async fn lost_store_triggers_rebuild() -> Result<()> {
+    check_rebuild(Fixture::start().await?, async |fixture, victim| {
+        fixture.cluster.kill(victim).await?;
+        fixture.cluster.record_fault("its store is removed");
+        let data_dir = fixture.cluster.local.node(victim).data_dir();
         fs::remove_dir_all(data_dir.join("store")).context("cannot remove the store")
     })
     .await
@@ -275,12 +284,12 @@ async fn a_lost_store_has_its_node_rebuilt() -> Result<()> {
 /// and messages. The other nodes reject it, and it is rebuilt. Method: see [`rebuild`]; a dead node's directory is copied,
 /// the node runs on for some messages, dies, and gets the copy.
 #[tokio::test]
-async fn an_old_copy_of_a_data_directory_has_its_node_rebuilt() -> Result<()> {
-    rebuild(Stage::start().await?, async |stage, victim| {
-        let copy = stage.live_on_after_a_copy(victim).await?;
-        stage.cluster.kill(victim).await?;
-        stage.put_back(victim, &copy)?;
-        stage.start_rejected(victim).await
+async fn rolled_back_data_directory_triggers_rebuild() -> Result<()> {
+    check_rebuild(Fixture::start().await?, async |fixture, victim| {
+        let copy = fixture.copy_and_keep_running(victim).await?;
+        fixture.cluster.kill(victim).await?;
+        fixture.roll_back(victim, &copy)?;
+        fixture.expect_startup_failure(victim).await
     })
     .await
 }
@@ -288,16 +297,16 @@ async fn an_old_copy_of_a_data_directory_has_its_node_rebuilt() -> Result<()> {
 /// Goal: the same when no process remembers the node, because the meta shard has recorded how far the store was at the
 /// node's last start. Method: the same, but all nodes are killed before the copy is put back.
 #[tokio::test]
-async fn an_old_copy_is_found_after_a_restart_of_all_nodes() -> Result<()> {
-    rebuild(Stage::start().await?, async |stage, victim| {
-        let copy = stage.live_on_after_a_copy(victim).await?;
-        stage.cluster.fault("kill -9 of all");
-        stage.cluster.local.kill_all().await?;
-        stage.put_back(victim, &copy)?;
+async fn rollback_is_detected_after_all_nodes_restart() -> Result<()> {
+    check_rebuild(Fixture::start().await?, async |fixture, victim| {
+        let copy = fixture.copy_and_keep_running(victim).await?;
+        fixture.cluster.record_fault("kill -9 of all");
+        fixture.cluster.local.kill_all().await?;
+        fixture.roll_back(victim, &copy)?;
         for k in (1..=3).filter(|k| *k != victim) {
-            stage.cluster.local.node_mut(k).start()?;
+            fixture.cluster.local.node_mut(k).start()?;
         }
-        stage.start_rejected(victim).await
+        fixture.expect_startup_failure(victim).await
     })
     .await
 }
@@ -305,65 +314,70 @@ async fn an_old_copy_is_found_after_a_restart_of_all_nodes() -> Result<()> {
 /// Goal: when all nodes are rolled back to the same moment, no node has forgotten more than the others, and the cluster
 /// serves. Method: the directories of all dead nodes are copied. All nodes run on for a while, die, and get the copies.
 #[tokio::test]
-async fn a_cluster_that_is_rolled_back_as_a_whole_serves() -> Result<()> {
-    let mut stage = Stage::start().await?;
-    stage.cluster.local.kill_all().await?;
-    let copies: Vec<_> = (1..=3).map(|k| stage.copy(k)).collect::<Result<_>>()?;
-    stage.cluster.local.start_all()?;
-    stage.cluster.local.wait_ready().await?;
+async fn cluster_serves_after_all_nodes_roll_back_together() -> Result<()> {
+    let mut fixture = Fixture::start().await?;
+    fixture.cluster.local.kill_all().await?;
+    let copies: Vec<_> = (1..=3).map(|k| fixture.copy(k)).collect::<Result<_>>()?;
+    fixture.cluster.local.start_all()?;
+    fixture.cluster.local.wait_ready().await?;
     // Messages that are rolled back must not be in the history: the checker would report them as lost.
-    let account = stage.cluster.admin()?;
-    let key = Credentials::draw_key();
+    let account = fixture.cluster.admin()?;
+    let key = Credentials::generate_key();
     account.add_device(READER, "phone", key).await?;
-    stage.cluster.local.kill_all().await?;
+    fixture.cluster.local.kill_all().await?;
     for (k, copy) in (1..=3).zip(&copies) {
-        stage.put_back(k, copy)?;
+        fixture.roll_back(k, copy)?;
     }
-    stage.cluster.local.start_all()?;
-    stage.cluster.local.wait_ready().await?;
-    stage.send("after").await?;
-    stage.listen().await
+    fixture.cluster.local.start_all()?;
+    fixture.cluster.local.wait_ready().await?;
+    fixture.send("after").await?;
+    fixture.verify_and_finish().await
 }
 
 /// Goal: damage that a compaction finds, and that belongs to no single replica, ends the node, which then rebuilds itself.
 /// Method: see [`rebuild`]; flipped bits in a dead node's table file, in rows that are not read. The node runs until a
 /// compaction reads them, because another user's rows in the file are acknowledged.
 #[tokio::test]
-async fn damage_met_by_a_compaction_has_its_node_rebuilt() -> Result<()> {
-    let setup = Setup::nodes(3).toml(TABLES_SOON);
-    let stage = Stage::start_with(setup, &[BOB, CAROL]).await?;
-    let marks = Marks::of(&stage.bodies);
-    let reader = stage.cluster.add_device(READER, "phone").await?;
-    let read = random_bodies(MESSAGES, BODY_BYTES);
-    stage.sender.send_all(READER, "read", &read, LIMIT).await?;
-    let read = Marks::of(&read);
-    rebuild(stage, async |stage, victim| {
-        let data_dir = stage.cluster.local.node(victim).data_dir();
-        until(LIMIT, "queued rows in table files", async || {
-            let holds = |marks: &Marks| {
+async fn corruption_found_by_compaction_triggers_rebuild() -> Result<()> {
+    let setup = Setup::nodes(3).toml(FAST_FLUSH_SETTINGS);
+    let fixture = Fixture::start_with(setup, &[BOB, CAROL]).await?;
+    let marks = BodyMarkers::new(&fixture.bodies);
+    let reader = fixture.cluster.add_device(READER, "phone").await?;
+    let acked = random_bodies(MESSAGES, BODY_BYTES);
+    fixture
+        .sender
+        .send_all(READER, "read", &acked, STEP_TIMEOUT)
+        .await?;
+    let acked = BodyMarkers::new(&acked);
+    check_rebuild(fixture, async |fixture, victim| {
+        let data_dir = fixture.cluster.local.node(victim).data_dir();
+        poll_until(STEP_TIMEOUT, "queued rows in table files", async || {
+            let is_in_tables = |marks: &BodyMarkers| {
                 let (rows, _) = marks.find(&data_dir)?;
-                anyhow::Ok(rows.iter().any(|place| holds_states(&place.file)))
+                anyhow::Ok(rows.iter().any(|piece| is_state_table(&piece.file)))
             };
-            Ok((holds(&marks)? && holds(&read)?).then_some(()))
+            Ok((is_in_tables(&marks)? && is_in_tables(&acked)?).then_some(()))
         })
         .await?;
-        stage.cluster.kill(victim).await?;
+        fixture.cluster.kill(victim).await?;
         let (rows, _) = marks.find(&data_dir)?;
-        stage.cluster.fault("bits of its table files flipped");
-        for row in rows.iter().filter(|place| holds_states(&place.file)) {
+        fixture
+            .cluster
+            .record_fault("bits of its table files flipped");
+        for row in rows.iter().filter(|piece| is_state_table(&piece.file)) {
             flip_bit(&row.file, row.offset)?;
         }
-        let listener = Witness::listen(
-            &stage.cluster.history,
-            stage.cluster.anywhere(&reader),
+        let listener = RecordingClient::listen(
+            &fixture.cluster.history,
+            fixture.cluster.client_options(&reader),
             None,
         )?;
-        let deliveries = listener.receive(MESSAGES, LIMIT).await?;
+        let deliveries = listener.receive(MESSAGES, STEP_TIMEOUT).await?;
         let last = deliveries[MESSAGES - 1].cursor();
-        listener.ack(last, LIMIT).await?;
+        listener.ack(last, STEP_TIMEOUT).await?;
         listener.close().await;
-        drained(&stage.cluster.history, &reader);
-        stage.start_rejected(victim).await
+        record_drained(&fixture.cluster.history, &reader);
+        fixture.expect_startup_failure(victim).await
     })
     .await
 }
@@ -372,34 +386,39 @@ async fn damage_met_by_a_compaction_has_its_node_rebuilt() -> Result<()> {
 /// deleted. After the repair everything is there. Method: flip one bit in the log of every dead node. All nodes start,
 /// twice, and every store that was set aside stays the same, byte for byte. Then follow the steps in docs/RUNBOOK.md.
 #[tokio::test]
-async fn all_nodes_damaged_at_once_keep_everything() -> Result<()> {
-    let mut stage = Stage::start().await?;
-    stage.cluster.fault("kill -9 of all");
-    stage.cluster.local.kill_all().await?;
+async fn simultaneous_corruption_on_all_nodes_deletes_nothing() -> Result<()> {
+    let mut fixture = Fixture::start().await?;
+    fixture.cluster.record_fault("kill -9 of all");
+    fixture.cluster.local.kill_all().await?;
     let data_dirs: Vec<_> = (1..=3)
-        .map(|k| stage.cluster.local.node(k).data_dir())
+        .map(|k| fixture.cluster.local.node(k).data_dir())
         .collect();
     let (mut bits, mut stores) = (Vec::new(), Vec::new());
     for (k, data_dir) in (1..=3).zip(&data_dirs) {
-        bits.push(stage.flip_in_wal(k)?);
-        stores.push(contents(&data_dir.join("store"))?);
+        bits.push(fixture.flip_in_wal(k)?);
+        stores.push(read_files(&data_dir.join("store"))?);
     }
     for _ in 0..2 {
-        stage.cluster.local.start_all()?;
+        fixture.cluster.local.start_all()?;
         for k in 1..=3 {
-            until(LIMIT, "the words of a node without a cluster", async || {
-                let response = stage.cluster.local.node(k).get("/readyz").await;
-                let says = |body: &str| body.contains("delete nothing") && body.contains("RUNBOOK");
-                Ok(response
-                    .is_ok_and(|a| a.status == 503 && says(&a.body))
-                    .then_some(()))
-            })
+            poll_until(
+                STEP_TIMEOUT,
+                "the words of a node without a cluster",
+                async || {
+                    let response = fixture.cluster.local.node(k).get("/readyz").await;
+                    let has_advice =
+                        |body: &str| body.contains("delete nothing") && body.contains("RUNBOOK");
+                    Ok(response
+                        .is_ok_and(|a| a.status == 503 && has_advice(&a.body))
+                        .then_some(()))
+                },
+            )
             .await?;
         }
-        stage.cluster.local.kill_all().await?;
+        fixture.cluster.local.kill_all().await?;
         for (data_dir, before) in data_dirs.iter().zip(&stores) {
-            let aside = contents(&data_dir.join("store.damaged"))?;
-            ensure!(aside == *before, "{} has changed", data_dir.display());
+            let quarantined = read_files(&data_dir.join("store.damaged"))?;
+            ensure!(quarantined == *before, "{} has changed", data_dir.display());
         }
     }
     for (data_dir, (wal, middle)) in data_dirs.iter().zip(&bits) {
@@ -408,193 +427,208 @@ async fn all_nodes_damaged_at_once_keep_everything() -> Result<()> {
         fs::rename(data_dir.join("store.damaged"), &store)?;
         flip_bit(wal, *middle)?;
     }
-    stage.cluster.local.start_all()?;
-    stage.cluster.local.wait_ready().await?;
-    stage.send("after").await?;
-    stage.listen().await
+    fixture.cluster.local.start_all()?;
+    fixture.cluster.local.wait_ready().await?;
+    fixture.send("after").await?;
+    fixture.verify_and_finish().await
 }
 
 /// Goal: a node that has lost its whole data directory is a new node, and takes no other node's place. Method: a dead node's
 /// directory is removed. The node starts, is not ready, and says why, while the others serve.
 #[tokio::test]
-async fn a_wiped_node_is_a_new_node() -> Result<()> {
+async fn wiped_node_is_treated_as_new() -> Result<()> {
     const VICTIM: u16 = 2;
-    let mut stage = Stage::start().await?;
-    stage.cluster.kill(VICTIM).await?;
-    fs::remove_dir_all(stage.cluster.local.node(VICTIM).data_dir())?;
-    stage.cluster.local.node_mut(VICTIM).start()?;
-    until(LIMIT, "the words of a new node", async || {
-        let response = stage.cluster.local.node(VICTIM).get("/readyz").await;
-        let waits = response.is_ok_and(|a| a.status == 503 && a.body.contains("another disk"));
-        Ok(waits.then_some(()))
+    let mut fixture = Fixture::start().await?;
+    fixture.cluster.kill(VICTIM).await?;
+    fs::remove_dir_all(fixture.cluster.local.node(VICTIM).data_dir())?;
+    fixture.cluster.local.node_mut(VICTIM).start()?;
+    poll_until(STEP_TIMEOUT, "the words of a new node", async || {
+        let response = fixture.cluster.local.node(VICTIM).get("/readyz").await;
+        let is_waiting = response.is_ok_and(|a| a.status == 503 && a.body.contains("another disk"));
+        Ok(is_waiting.then_some(()))
     })
     .await?;
-    stage.send("without it").await?;
-    stage.listen().await
+    fixture.send("without it").await?;
+    fixture.verify_and_finish().await
 }
 
 /// Damages a node while users are served, and starts it. Waits until every shard has a voting replica there with a new id,
 /// and the old store is removed. Then every user must receive every message.
-async fn rebuild(
-    mut stage: Stage,
-    damage: impl AsyncFnOnce(&mut Stage, u16) -> Result<()>,
+async fn check_rebuild(
+    mut fixture: Fixture,
+    corrupt: impl AsyncFnOnce(&mut Fixture, u16) -> Result<()>,
 ) -> Result<()> {
     const VICTIM: u16 = 2;
     let mut before = Vec::new();
     for shard in (0..SHARDS).chain([META]) {
-        before.push((shard, replica_of(&stage.cluster, shard, VICTIM).await?.0));
+        before.push((
+            shard,
+            replica_status(&fixture.cluster, shard, VICTIM).await?.0,
+        ));
     }
-    let load = stage.load().await?;
+    let load = fixture.load().await?;
     let work = async {
-        damage(&mut stage, VICTIM).await?;
-        stage.send("without it").await?;
-        stage.cluster.restart(VICTIM).await?;
+        corrupt(&mut fixture, VICTIM).await?;
+        fixture.send("without it").await?;
+        fixture.cluster.restart(VICTIM).await?;
         for (shard, old) in before {
-            until(LIMIT, "a new replica that votes", async || {
-                let (new, all_vote) = replica_of(&stage.cluster, shard, VICTIM).await?;
-                Ok((all_vote && new != old).then_some(()))
+            poll_until(STEP_TIMEOUT, "a new replica that votes", async || {
+                let (new, all_are_voters) = replica_status(&fixture.cluster, shard, VICTIM).await?;
+                Ok((all_are_voters && new != old).then_some(()))
             })
             .await
             .with_context(|| format!("shard {shard}, replica {old}"))?;
         }
-        let aside = stage
+        let quarantined = fixture
             .cluster
             .local
             .node(VICTIM)
             .data_dir()
             .join("store.damaged");
-        until(LIMIT, "the end of the store set aside", async || {
-            Ok((!aside.exists()).then_some(()))
+        poll_until(STEP_TIMEOUT, "the end of the store set aside", async || {
+            Ok((!quarantined.exists()).then_some(()))
         })
         .await?;
-        let said = stage.cluster.log(VICTIM)?;
+        let log = fixture.cluster.log(VICTIM)?;
         ensure!(
-            said.contains("the store is lost; the node is rebuilt"),
-            "{said}"
+            log.contains("the store is lost; the node is rebuilt"),
+            "{log}"
         );
-        stage.send("with it again").await?;
-        stage.receive().await?;
-        Ok(stage)
+        fixture.send("with it again").await?;
+        fixture.receive().await?;
+        Ok(fixture)
     };
-    let (total, stage) = futures::try_join!(load, work)?;
+    let (total, fixture) = futures::try_join!(load, work)?;
     println!("beside it: {total:?}");
-    stage.cluster.pass().await
+    fixture.cluster.finish().await
 }
 
 /// Goal: an unsynced record that a crash tore is cut off, and no message is lost. Method: kill -9 of every node, then append
 /// the beginning of a record to the log of each. All nodes start, and everything is there.
 #[tokio::test]
-async fn a_torn_record_behind_the_synced_ones_is_cut_off() -> Result<()> {
-    let mut stage = Stage::start().await?;
-    stage.cluster.fault("kill -9 of all, and torn records");
-    stage.cluster.local.kill_all().await?;
-    for node in stage.cluster.local.nodes() {
-        let mut wal = File::options().append(true).open(wal(&node.data_dir())?)?;
+async fn torn_unsynced_record_is_truncated() -> Result<()> {
+    let mut fixture = Fixture::start().await?;
+    fixture
+        .cluster
+        .record_fault("kill -9 of all, and torn records");
+    fixture.cluster.local.kill_all().await?;
+    for node in fixture.cluster.local.nodes() {
+        let mut wal = File::options()
+            .append(true)
+            .open(find_wal(&node.data_dir())?)?;
         // A checksum, a length that exceeds the remaining data, and the type of a whole record.
         wal.write_all(&[1, 2, 3, 4, 0xe8, 0x03, 1])?;
         wal.write_all(&[5; 100])?;
     }
-    stage.cluster.local.start_all()?;
-    stage.cluster.local.wait_ready().await?;
-    stage.send("after").await?;
-    stage.listen().await
+    fixture.cluster.local.start_all()?;
+    fixture.cluster.local.wait_ready().await?;
+    fixture.send("after").await?;
+    fixture.verify_and_finish().await
 }
 
 /// Goal: a damaged row of a table file is never served and never lost. The replica that reads it stops, logs the damage, and
 /// is replaced by a new one, while all users are served. Method: see [`renewal`], at the running leader, which reads the
 /// rows to deliver them.
 #[tokio::test]
-async fn a_damaged_row_at_the_leader_has_its_replica_renewed() -> Result<()> {
-    renewal(true).await
+async fn corrupt_row_on_leader_triggers_replica_replacement() -> Result<()> {
+    check_replica_replacement(true).await
 }
 
 /// Goal: the same for a replica that delivers no messages. Method: see [`renewal`], at a running follower, which reads the
 /// rows when it applies their acknowledgement.
 #[tokio::test]
-async fn a_damaged_row_at_a_follower_has_its_replica_renewed() -> Result<()> {
-    renewal(false).await
+async fn corrupt_row_on_follower_triggers_replica_replacement() -> Result<()> {
+    check_replica_replacement(false).await
 }
 
 /// All nodes are killed and started, which moves the queue of an offline user into table files. While others send and
 /// receive, one bit in each piece of each queued row is flipped on one running node, and the user listens. The leader reads
 /// the rows to deliver them, and all replicas read them to apply their acknowledgement.
-async fn renewal(at_leader: bool) -> Result<()> {
-    let mut stage = Stage::start_for(&[BOB]).await?;
-    let marks = Marks::of(&stage.bodies);
+async fn check_replica_replacement(at_leader: bool) -> Result<()> {
+    let mut fixture = Fixture::start_for(&[BOB]).await?;
+    let marks = BodyMarkers::new(&fixture.bodies);
     // Followers apply entries late. Applied rows are synced with later log entries, so that a restarted node need not apply
     // them again.
-    until(LIMIT, "every node has applied everything", async || {
-        let mut waiting = 0.0;
-        for node in 1..=3 {
-            for what in ["roost_raft_lag_entries", "roost_raft_pending_apply_bytes"] {
-                waiting += stage.cluster.metric(node, what).await?.unwrap_or_default();
+    poll_until(
+        STEP_TIMEOUT,
+        "every node has applied everything",
+        async || {
+            let mut pending = 0.0;
+            for node in 1..=3 {
+                for name in ["roost_raft_lag_entries", "roost_raft_pending_apply_bytes"] {
+                    pending += fixture
+                        .cluster
+                        .metric(node, name)
+                        .await?
+                        .unwrap_or_default();
+                }
             }
-        }
-        Ok((waiting == 0.0).then_some(()))
-    })
+            Ok((pending == 0.0).then_some(()))
+        },
+    )
     .await?;
-    stage.bodies = random_bodies(MESSAGES, BODY_BYTES);
-    stage.send("later").await?;
-    stage.cluster.fault("kill -9 of all");
-    stage.cluster.local.kill_all().await?;
-    stage.cluster.local.start_all()?;
-    stage.cluster.local.wait_ready().await?;
-    let load = stage.load().await?;
-    let damage = async {
-        let shard = stage.cluster.shard_of(BOB);
-        let leader = stage.cluster.leader_of(BOB).await?;
+    fixture.bodies = random_bodies(MESSAGES, BODY_BYTES);
+    fixture.send("later").await?;
+    fixture.cluster.record_fault("kill -9 of all");
+    fixture.cluster.local.kill_all().await?;
+    fixture.cluster.local.start_all()?;
+    fixture.cluster.local.wait_ready().await?;
+    let load = fixture.load().await?;
+    let corrupt = async {
+        let shard = fixture.cluster.shard_of(BOB);
+        let leader = fixture.cluster.leader_of(BOB).await?;
         let victim = if at_leader { leader } else { leader % 3 + 1 };
-        let (old, _) = replica_of(&stage.cluster, shard, victim).await?;
-        let data_dir = stage.cluster.local.node(victim).data_dir();
-        let rows = until(LIMIT, "queued rows in table files", async || {
+        let (old, _) = replica_status(&fixture.cluster, shard, victim).await?;
+        let data_dir = fixture.cluster.local.node(victim).data_dir();
+        let rows = poll_until(STEP_TIMEOUT, "queued rows in table files", async || {
             let (mut rows, _) = marks.find(&data_dir)?;
-            rows.retain(|place| holds_states(&place.file));
+            rows.retain(|piece| is_state_table(&piece.file));
             Ok((!rows.is_empty()).then_some(rows))
         });
         let rows: Vec<Piece> = rows.await?;
-        let what = format!("node {victim}: a bit in each of {} places", rows.len());
-        stage.cluster.fault(what);
+        let name = format!("node {victim}: a bit in each of {} places", rows.len());
+        fixture.cluster.record_fault(name);
         for row in &rows {
             flip_bit(&row.file, row.offset)?;
         }
-        stage.receive().await?;
-        let new = until(LIMIT, "a new replica that votes", async || {
-            let (new, all_vote) = replica_of(&stage.cluster, shard, victim).await?;
-            Ok((all_vote && new != old).then_some(new))
+        fixture.receive().await?;
+        let new = poll_until(STEP_TIMEOUT, "a new replica that votes", async || {
+            let (new, all_are_voters) = replica_status(&fixture.cluster, shard, victim).await?;
+            Ok((all_are_voters && new != old).then_some(new))
         });
         println!(
             "node {victim}: replica {old} of shard {shard} became {}",
             new.await?
         );
-        let said = stage.cluster.log(victim)?;
-        ensure!(said.contains("a replica is damaged; it stops"), "{said}");
-        until(LIMIT, "nothing damaged is left", async || {
-            let waiting = stage
+        let log = fixture.cluster.log(victim)?;
+        ensure!(log.contains("a replica is damaged; it stops"), "{log}");
+        poll_until(STEP_TIMEOUT, "nothing damaged is left", async || {
+            let pending = fixture
                 .cluster
                 .metric(victim, "roost_replica_corrupt_replicas");
-            Ok((waiting.await? == Some(0.0)).then_some(()))
+            Ok((pending.await? == Some(0.0)).then_some(()))
         })
         .await
     };
-    let (total, ()) = futures::try_join!(load, damage)?;
+    let (total, ()) = futures::try_join!(load, corrupt)?;
     println!("beside it: {total:?}");
-    stage.cluster.pass().await
+    fixture.cluster.finish().await
 }
 
 /// Whether this is a table file with applied state, by the column family in its properties.
-fn holds_states(file: &Path) -> bool {
+fn is_state_table(file: &Path) -> bool {
     const NAME: &[u8] = b"namestate";
     let is_table = file.extension().is_some_and(|ext| ext == "sst");
     is_table && fs::read(file).is_ok_and(|bytes| bytes.windows(NAME.len()).any(|at| at == NAME))
 }
 
 /// The id of a node's replica of a shard, and whether all replicas of the shard vote.
-async fn replica_of(cluster: &TestCluster, shard: u32, k: u16) -> Result<(u64, bool)> {
+async fn replica_status(cluster: &TestCluster, shard: u32, k: u16) -> Result<(u64, bool)> {
     let status = cluster.admin()?.status().await?;
     let name = cluster.local.node(k).name();
     let node = status.nodes.iter().find(|node| node.name == name);
     let node = node.context("the status does not contain the node")?;
-    let shard = status.shards.iter().find(|known| known.id == shard);
+    let shard = status.shards.iter().find(|candidate| candidate.id == shard);
     let replicas = &shard
         .context("the status does not contain the shard")?
         .replicas;
@@ -602,6 +636,9 @@ async fn replica_of(cluster: &TestCluster, shard: u32, k: u16) -> Result<(u64, b
     let replica = replica
         .context("the node has no replica of the shard")?
         .replica;
-    let votes = |role: &str| matches!(role, "leader" | "follower" | "candidate");
-    Ok((replica, replicas.iter().all(|replica| votes(&replica.role))))
+    let is_voter = |role: &str| matches!(role, "leader" | "follower" | "candidate");
+    Ok((
+        replica,
+        replicas.iter().all(|replica| is_voter(&replica.role)),
+    ))
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::backups::Backups;
-use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::recording_client::RecordingClient;
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{SendOptions, Status};
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const RULES: &str = "dashboards/rules/roost.yaml";
 const TESTS: &str = "dashboards/rules/roost.test.yaml";
@@ -24,17 +24,17 @@ const RUNBOOK_DASHBOARD: &str = "runbook";
 /// Number of messages, so that the rates in the panels have data.
 const MESSAGES: usize = 50;
 
-fn project(path: &str) -> PathBuf {
+fn project_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-fn text(path: &str) -> Result<String> {
-    fs::read_to_string(project(path)).with_context(|| format!("reading {path}"))
+fn read_file(path: &str) -> Result<String> {
+    fs::read_to_string(project_path(path)).with_context(|| format!("reading {path}"))
 }
 
 /// The dashboards, by name.
-fn dashboards() -> Result<Vec<(String, Value)>> {
-    let files = fs::read_dir(project("dashboards/grafana"))?;
+fn load_dashboards() -> Result<Vec<(String, Value)>> {
+    let files = fs::read_dir(project_path("dashboards/grafana"))?;
     let mut dashboards = Vec::new();
     for file in files {
         let path = file?.path();
@@ -70,13 +70,13 @@ fn alerts(rules: &str) -> BTreeSet<&str> {
 /// Goal: every alert says what to do. Method: each alert links to its section of the runbook, and the dashboard that Grafana
 /// links to has the same sections.
 #[test]
-fn every_alert_has_its_runbook() -> Result<()> {
-    let (rules, runbook) = (text(RULES)?, text(RUNBOOK)?);
+fn every_alert_has_a_runbook_section() -> Result<()> {
+    let (rules, runbook) = (read_file(RULES)?, read_file(RUNBOOK)?);
     let alerts = alerts(&rules);
     let sections = sections(&runbook);
     let names = sections.iter().map(|(name, _)| *name);
-    let named: BTreeSet<&str> = names.filter(|name| name.starts_with("Roost")).collect();
-    assert_eq!(alerts, named);
+    let documented: BTreeSet<&str> = names.filter(|name| name.starts_with("Roost")).collect();
+    assert_eq!(alerts, documented);
     for alert in &alerts {
         let link = format!("runbook: {RUNBOOK}#{}\n", alert.to_lowercase());
         ensure!(
@@ -84,12 +84,12 @@ fn every_alert_has_its_runbook() -> Result<()> {
             "{alert} does not link to its section of the runbook"
         );
     }
-    let dashboards = dashboards()?;
-    let shown = dashboards
+    let dashboards = load_dashboards()?;
+    let actual = dashboards
         .iter()
         .find(|(name, _)| name == RUNBOOK_DASHBOARD);
-    let (_, shown) = shown.context("there is no dashboard for the runbook")?;
-    let shown: Vec<(&str, &str)> = panels(shown)
+    let (_, actual) = actual.context("there is no dashboard for the runbook")?;
+    let actual: Vec<(&str, &str)> = panels(actual)
         .filter_map(|panel| {
             Some((
                 panel["title"].as_str()?,
@@ -97,20 +97,20 @@ fn every_alert_has_its_runbook() -> Result<()> {
             ))
         })
         .collect();
-    let wanted: Vec<(&str, &str)> = sections
+    let expected: Vec<(&str, &str)> = sections
         .into_iter()
         .map(|(name, text)| (name, text.trim_end()))
         .collect();
-    if shown != wanted {
+    if actual != expected {
         let path = format!("dashboards/grafana/{RUNBOOK_DASHBOARD}.json");
-        let mut json = text(&path)?;
-        for ((_, old), (_, new)) in shown.iter().zip(&wanted) {
+        let mut json = read_file(&path)?;
+        for ((_, old), (_, new)) in actual.iter().zip(&expected) {
             json = json.replace(&serde_json::to_string(old)?, &serde_json::to_string(new)?);
         }
-        fs::write(project(&path), json)?;
+        fs::write(project_path(&path), json)?;
     }
     assert_eq!(
-        shown, wanted,
+        actual, expected,
         "the panels' texts are written anew: commit them. A new section needs a new panel"
     );
     Ok(())
@@ -119,19 +119,19 @@ fn every_alert_has_its_runbook() -> Result<()> {
 /// Goal: each alert fires at the right time, and only then. Method: Prometheus' own tool runs the rules against the test
 /// series beside them.
 #[tokio::test]
-async fn alerts_fire_in_their_time() -> Result<()> {
+async fn alert_rules_pass_promtool_tests() -> Result<()> {
     let mut test = Command::new("promtool");
-    test.args(["test", "rules"]).arg(project(TESTS));
+    test.args(["test", "rules"]).arg(project_path(TESTS));
     test.kill_on_drop(true);
-    let output = within(LIMIT, "the rules' tests", test.output()).await??;
-    let said = String::from_utf8_lossy(&output.stdout);
+    let output = with_timeout(STEP_TIMEOUT, "the rules' tests", test.output()).await??;
+    let stdout = String::from_utf8_lossy(&output.stdout);
     ensure!(
         output.status.success(),
-        "{said}{}",
+        "{stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let tests = text(TESTS)?;
-    for alert in alerts(&text(RULES)?) {
+    let tests = read_file(TESTS)?;
+    for alert in alerts(&read_file(RULES)?) {
         ensure!(
             tests.contains(&format!("alertname: {alert}\n")),
             "{alert} has no test"
@@ -143,46 +143,46 @@ async fn alerts_fire_in_their_time() -> Result<()> {
 /// Goal: every panel has data, and every metric in a rule exists. Method: a real Prometheus scrapes three nodes under a
 /// light load of every kind that the panels show, and answers every query.
 #[tokio::test]
-async fn every_query_finds_data() -> Result<()> {
+async fn every_query_returns_data() -> Result<()> {
     let cluster =
         TestCluster::start(Setup::nodes(3).toml("canary_interval_ms = 500").tls()).await?;
     let prometheus = Prometheus::start(&cluster).await?;
-    load(&cluster).await?;
-    Backups::of(&cluster)
+    generate_load(&cluster).await?;
+    Backups::create(&cluster)
         .await?
         .run(&["backup"], &[])
         .await?
         .expect(0)?;
     let mut queries = vec![];
-    for (name, dashboard) in dashboards()? {
+    for (name, dashboard) in load_dashboards()? {
         for panel in panels(&dashboard) {
             let targets = panel["targets"].as_array().into_iter().flatten();
             for query in targets.filter_map(|target| target["expr"].as_str()) {
                 queries.push((
                     format!("{name}: {}", panel["title"]),
-                    prometheus.filled_in(query),
+                    prometheus.interpolate(query),
                 ));
             }
         }
     }
     ensure!(queries.len() > 40, "only {} queries", queries.len());
     queries.extend(
-        metrics_in(&text(RULES)?)
+        metric_names(&read_file(RULES)?)
             .into_iter()
             .map(|metric| (RULES.to_owned(), metric)),
     );
-    for (place, query) in &queries {
-        let what = format!("{place} has no data: {query}");
-        until(LIMIT, &what, async || {
-            Ok((!prometheus.ask(query).await?.is_empty()).then_some(()))
+    for (source, query) in &queries {
+        let description = format!("{source} has no data: {query}");
+        poll_until(STEP_TIMEOUT, &description, async || {
+            Ok((!prometheus.query(query).await?.is_empty()).then_some(()))
         })
         .await?;
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Names of metrics in the rules' expressions. Recorded series are included, because Prometheus runs the rules.
-fn metrics_in(rules: &str) -> BTreeSet<String> {
+fn metric_names(rules: &str) -> BTreeSet<String> {
     let expressions = rules.lines().filter(|line| {
         let line = line.trim();
         line.starts_with("expr:")
@@ -198,21 +198,23 @@ fn metrics_in(rules: &str) -> BTreeSet<String> {
 }
 
 /// Creates traffic: messages that are delivered and read, one that is rejected, and a session that ends.
-async fn load(cluster: &TestCluster) -> Result<()> {
+async fn generate_load(cluster: &TestCluster) -> Result<()> {
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann).watch())?;
-    let listener = Witness::listen(&cluster.history, cluster.anywhere(&bob), None)?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann).watch())?;
+    let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
     for number in 0..MESSAGES {
         let pending = sender
             .send(BOB, &format!("m-{number}"), "hello", None)
             .await?;
-        let response = sender.answer(pending, LIMIT).await?;
-        let came = listener.receive(1, LIMIT).await?;
-        let last = came.last().context("no message arrived")?.cursor();
-        listener.ack(last, LIMIT).await?;
-        listener.mark_read(ANN, last, LIMIT).await?;
-        sender.wait_status(&response, Status::Read, LIMIT).await?;
+        let response = sender.wait_response(pending, STEP_TIMEOUT).await?;
+        let received = listener.receive(1, STEP_TIMEOUT).await?;
+        let last = received.last().context("no message arrived")?.cursor();
+        listener.ack(last, STEP_TIMEOUT).await?;
+        listener.mark_read(ANN, last, STEP_TIMEOUT).await?;
+        sender
+            .wait_status(&response, Status::Read, STEP_TIMEOUT)
+            .await?;
     }
     let rejected = sender
         .client()
@@ -246,7 +248,7 @@ impl Prometheus {
             .collect();
         let config = serde_json::json!({
             "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-            "rule_files": [project(RULES)],
+            "rule_files": [project_path(RULES)],
             "scrape_configs": [{"job_name": "roost", "static_configs": [{"targets": targets}]}],
         });
         // JSON is valid YAML.
@@ -274,7 +276,7 @@ impl Prometheus {
     }
 
     /// A panel's query, with values for Grafana's variables.
-    fn filled_in(&self, query: &str) -> String {
+    fn interpolate(&self, query: &str) -> String {
         [
             ("$__rate_interval", "20s"),
             ("$__range", "1m"),
@@ -289,14 +291,15 @@ impl Prometheus {
     }
 
     /// The series that a query returns, one per line. Empty while Prometheus is starting.
-    async fn ask(&self, query: &str) -> Result<String> {
-        let mut ask = Command::new("promtool");
-        ask.args(["query", "instant", &self.url, query])
+    async fn query(&self, query: &str) -> Result<String> {
+        let mut command = Command::new("promtool");
+        command
+            .args(["query", "instant", &self.url, query])
             .kill_on_drop(true);
-        let response = within(
+        let response = with_timeout(
             Duration::from_secs(10),
             "an answer from Prometheus",
-            ask.output(),
+            command.output(),
         )
         .await??;
         let error = String::from_utf8_lossy(&response.stderr);

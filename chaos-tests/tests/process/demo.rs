@@ -3,21 +3,21 @@
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::test_cluster::within;
+use roost_chaos_tests::test_cluster::with_timeout;
 use tokio::process::Command;
 
-use crate::LIMIT;
+use crate::STEP_TIMEOUT;
 
 /// Goal: the demo runs to its end. Method: run the program of `cargo xtask demo`.
 #[tokio::test]
-async fn the_demo_succeeds() -> Result<()> {
+async fn demo_succeeds() -> Result<()> {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_demo"));
     demo.stdin(Stdio::null()).kill_on_drop(true);
-    let output = within(2 * LIMIT, "the demo", demo.output()).await??;
-    let story = String::from_utf8_lossy(&output.stdout);
+    let output = with_timeout(2 * STEP_TIMEOUT, "the demo", demo.output()).await??;
+    let stdout = String::from_utf8_lossy(&output.stdout);
     ensure!(
-        output.status.success() && story.trim_end().ends_with("nothing was lost"),
-        "{story}{}",
+        output.status.success() && stdout.trim_end().ends_with("nothing was lost"),
+        "{stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
     Ok(())

@@ -8,24 +8,24 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{binary, until, within};
+use roost_chaos_tests::test_cluster::{binary, poll_until, with_timeout};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 use tokio::time::{Instant, sleep};
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Limit for the nodes to detect that their parent is dead.
-const ORPHAN_LIMIT: Duration = Duration::from_secs(10);
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command that runs a local cluster. Dropping its process ends it.
-pub(crate) fn dev(data_dir: &Path, base_port: u16, more: &[&str]) -> Result<Command> {
+pub(crate) fn dev_command(data_dir: &Path, base_port: u16, extra_args: &[&str]) -> Result<Command> {
     let mut command = Command::new(binary()?);
     command
         .args(["dev", "--base-port", &base_port.to_string(), "--data-dir"])
         .arg(data_dir)
-        .args(more)
+        .args(extra_args)
         .kill_on_drop(true)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -37,8 +37,8 @@ pub(crate) fn dev(data_dir: &Path, base_port: u16, more: &[&str]) -> Result<Comm
 pub(crate) type DevOutput = Lines<BufReader<ChildStdout>>;
 
 /// Starts `roost dev` and waits until it reports that its nodes are ready.
-pub(crate) async fn start(data_dir: &Path, base_port: u16, more: &[&str]) -> Result<Child> {
-    let (child, mut lines) = start_with_output(data_dir, base_port, more).await?;
+pub(crate) async fn start(data_dir: &Path, base_port: u16, extra_args: &[&str]) -> Result<Child> {
+    let (child, mut lines) = start_with_output(data_dir, base_port, extra_args).await?;
     // The rest of the output is for people. A closed pipe must not stop the cluster.
     tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
     Ok(child)
@@ -48,21 +48,21 @@ pub(crate) async fn start(data_dir: &Path, base_port: u16, more: &[&str]) -> Res
 pub(crate) async fn start_with_output(
     data_dir: &Path,
     base_port: u16,
-    more: &[&str],
+    extra_args: &[&str],
 ) -> Result<(Child, DevOutput)> {
-    let mut child = dev(data_dir, base_port, more)?.spawn()?;
+    let mut child = dev_command(data_dir, base_port, extra_args)?.spawn()?;
     let stdout = child.stdout.take().context("standard output is no pipe")?;
     let mut lines = BufReader::new(stdout).lines();
-    let line = within(LIMIT, "a first line of roost dev", lines.next_line()).await??;
+    let line = with_timeout(STEP_TIMEOUT, "a first line of roost dev", lines.next_line()).await??;
     if line.as_deref().is_none_or(|line| !line.contains("ready")) {
-        let errors = child.wait_with_output().await?.stderr;
-        anyhow::bail!("{line:?}: {}", String::from_utf8_lossy(&errors));
+        let stderr = child.wait_with_output().await?.stderr;
+        anyhow::bail!("{line:?}: {}", String::from_utf8_lossy(&stderr));
     }
     Ok((child, lines))
 }
 
 /// A command line for the nodes of a `dev`, with new accounts for Ann and Bob.
-async fn with_accounts(data_dir: &Path, base_port: u16, nodes: u16) -> Result<Cli> {
+async fn cli_with_accounts(data_dir: &Path, base_port: u16, nodes: u16) -> Result<Cli> {
     let urls = |first: u16| -> Vec<String> {
         let ports = (1..=nodes).map(|k| first + k);
         ports.map(|port| format!("127.0.0.1:{port}")).collect()
@@ -71,7 +71,7 @@ async fn with_accounts(data_dir: &Path, base_port: u16, nodes: u16) -> Result<Cl
         .parent()
         .context("the data directory has no parent")?;
     let (servers, admin) = (urls(base_port), urls(base_port + 250));
-    let cli = Cli::at(&servers, &admin, directory, data_dir.join("admin.token"))?;
+    let cli = Cli::from_servers(&servers, &admin, directory, data_dir.join("admin.token"))?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
         cli.run(&add).await?.expect(cli::OK)?;
@@ -79,8 +79,8 @@ async fn with_accounts(data_dir: &Path, base_port: u16, nodes: u16) -> Result<Cl
     Ok(cli)
 }
 
-async fn rejected(mut command: Command) -> Result<String> {
-    let output = within(LIMIT, "the end of roost dev", command.output()).await??;
+async fn expect_failure(mut command: Command) -> Result<String> {
+    let output = with_timeout(STEP_TIMEOUT, "the end of roost dev", command.output()).await??;
     ensure!(!output.status.success(), "{output:?}");
     Ok(String::from_utf8_lossy(&output.stderr).into_owned())
 }
@@ -90,36 +90,41 @@ async fn rejected(mut command: Command) -> Result<String> {
 /// its nodes. A restart with another number of shards is rejected, and the next restart still has the message. A fresh
 /// cluster has no accounts, and a user with credentials of the old cluster is told to delete them.
 #[tokio::test]
-async fn dev_starts_dies_whole_and_goes_on() -> Result<()> {
+async fn dev_cluster_survives_a_crash_of_all_processes() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let base_port = roost_local::free_base_port(3)?;
     let shards = ["--shards", "4"];
     let mut running = start(&data_dir, base_port, &shards).await?;
-    let cli = with_accounts(&data_dir, base_port, 3).await?;
+    let cli = cli_with_accounts(&data_dir, base_port, 3).await?;
     cli.run(&["send", "--as", ANN, "--to", BOB, "hello"])
         .await?
         .expect(cli::OK)?;
 
-    let told = rejected(dev(&directory.path().join("other"), base_port, &shards)?).await?;
+    let stderr = expect_failure(dev_command(
+        &directory.path().join("other"),
+        base_port,
+        &shards,
+    )?)
+    .await?;
     let ports = (1..=3).flat_map(|k| [0, 100, 200, 250, 300, 400].map(|kind| base_port + kind + k));
     let mut ports = ports.map(|port| port.to_string());
     ensure!(
-        ports.any(|port| told.contains(&port)),
-        "no port is named: {told}"
+        ports.any(|port| stderr.contains(&port)),
+        "no port is named: {stderr}"
     );
 
     running.kill().await?;
-    nodes_are_gone(base_port).await?;
-    let told = rejected(dev(&data_dir, base_port, &["--shards", "8"])?).await?;
-    ensure!(told.contains("shards"), "{told}");
+    wait_for_nodes_to_exit(base_port).await?;
+    let stderr = expect_failure(dev_command(&data_dir, base_port, &["--shards", "8"])?).await?;
+    ensure!(stderr.contains("shards"), "{stderr}");
 
     let mut running = start(&data_dir, base_port, &[]).await?;
     let listen = ["listen", "--as", BOB, "--count", "1", "--json"];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
-    ensure!(came[0]["body"] == "hello", "{came:?}");
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    ensure!(received[0]["body"] == "hello", "{received:?}");
     running.kill().await?;
-    nodes_are_gone(base_port).await?;
+    wait_for_nodes_to_exit(base_port).await?;
 
     let mut running = start(&data_dir, base_port, &["--fresh", "--shards", "4"]).await?;
     let add = ["account", "add", ANN, "--device", "phone"];
@@ -127,38 +132,39 @@ async fn dev_starts_dies_whole_and_goes_on() -> Result<()> {
     let remove = ["account", "remove", ANN, "--device", "phone"];
     let unknown = cli.run(&remove).await?.expect(cli::REJECTED)?;
     let file = cli.credentials_file(ANN, "phone");
-    for told in [old.stderr, unknown.stderr] {
-        ensure!(told.contains("delete") && file.exists(), "{told}");
+    for stderr in [old.stderr, unknown.stderr] {
+        ensure!(stderr.contains("delete") && file.exists(), "{stderr}");
     }
     fs::remove_file(file)?;
     cli.run(&add).await?.expect(cli::OK)?;
     running.kill().await?;
-    nodes_are_gone(base_port).await
+    wait_for_nodes_to_exit(base_port).await
 }
 
 /// Standard error of a `dev`, where it reports on its nodes.
-struct Told {
+struct DevStderr {
     lines: Lines<BufReader<ChildStderr>>,
-    so_far: Vec<String>,
+    history: Vec<String>,
 }
 
-impl Told {
-    fn by(dev: &mut Child) -> Result<Self> {
+impl DevStderr {
+    fn take_from(dev: &mut Child) -> Result<Self> {
         let stderr = dev.stderr.take().context("standard error is no pipe")?;
         Ok(Self {
             lines: BufReader::new(stderr).lines(),
-            so_far: Vec::new(),
+            history: Vec::new(),
         })
     }
 
     /// The next line that contains these words.
-    async fn line(&mut self, words: &str) -> Result<String> {
-        let what = format!("{words:?} from roost dev");
+    async fn wait_for_line(&mut self, phrase: &str) -> Result<String> {
+        let description = format!("{phrase:?} from roost dev");
         loop {
-            let line = within(LIMIT, &what, self.lines.next_line()).await??;
-            let line = line.with_context(|| format!("{what}; its output was {:?}", self.so_far))?;
-            self.so_far.push(line.clone());
-            if line.contains(words) {
+            let line = with_timeout(STEP_TIMEOUT, &description, self.lines.next_line()).await??;
+            let line =
+                line.with_context(|| format!("{description}; its output was {:?}", self.history))?;
+            self.history.push(line.clone());
+            if line.contains(phrase) {
                 return Ok(line);
             }
         }
@@ -166,26 +172,26 @@ impl Told {
 }
 
 /// The process of node `k` of a `dev`: its child process with that node's config.
-fn process_of(dev: &Child, k: u16) -> Result<Option<Pid>> {
+fn node_pid(dev: &Child, k: u16) -> Result<Option<Pid>> {
     let dev = dev.id().context("roost dev has ended")?.to_string();
     let config = format!("node-{k}.toml");
     for process in fs::read_dir("/proc")? {
         let directory = process?.path();
         let stat = fs::read_to_string(directory.join("stat"));
-        let words = fs::read(directory.join("cmdline"));
+        let cmdline = fs::read(directory.join("cmdline"));
         // This is no process, or it has ended meanwhile.
-        let (Ok(stat), Ok(words)) = (stat, words) else {
+        let (Ok(stat), Ok(cmdline)) = (stat, cmdline) else {
             continue;
         };
         // The fields are: process id, name in parentheses (may contain any character), state, parent.
-        let mut behind_name = stat
+        let mut after_name = stat
             .rsplit(')')
             .next()
             .unwrap_or_default()
             .split_whitespace();
-        let words = String::from_utf8_lossy(&words);
-        let is_it = words.trim_end_matches('\0').ends_with(&config);
-        if is_it && behind_name.nth(1) == Some(dev.as_str()) {
+        let cmdline = String::from_utf8_lossy(&cmdline);
+        let is_match = cmdline.trim_end_matches('\0').ends_with(&config);
+        if is_match && after_name.nth(1) == Some(dev.as_str()) {
             let number = stat.split(' ').next().unwrap_or_default();
             return Ok(Pid::from_raw(number.parse()?));
         }
@@ -195,7 +201,7 @@ fn process_of(dev: &Child, k: u16) -> Result<Option<Pid>> {
 
 /// Kills the node with SIGKILL, and returns its process id.
 fn kill_node(dev: &Child, k: u16) -> Result<Pid> {
-    let process = process_of(dev, k)?.with_context(|| format!("no process runs node {k}"))?;
+    let process = node_pid(dev, k)?.with_context(|| format!("no process runs node {k}"))?;
     kill_process(process, Signal::KILL)?;
     Ok(process)
 }
@@ -204,85 +210,86 @@ fn kill_node(dev: &Child, k: u16) -> Result<Pid> {
 /// processes. Method: one node. Twice, a message to an offline user and kill -9 of the node. When `dev` reports the new
 /// node, another process must run it and have the message. Then SIGINT to `dev`.
 #[tokio::test]
-async fn a_dead_node_is_started_again_on_demand() -> Result<()> {
+async fn respawn_restarts_a_dead_node() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let base_port = roost_local::free_base_port(1)?;
-    let more = ["--nodes", "1", "--shards", "4", "--respawn"];
-    let mut running = start(&data_dir, base_port, &more).await?;
-    let mut told = Told::by(&mut running)?;
-    let cli = with_accounts(&data_dir, base_port, 1).await?;
+    let extra_args = ["--nodes", "1", "--shards", "4", "--respawn"];
+    let mut running = start(&data_dir, base_port, &extra_args).await?;
+    let mut stderr = DevStderr::take_from(&mut running)?;
+    let cli = cli_with_accounts(&data_dir, base_port, 1).await?;
     for text in ["first", "second"] {
         let send = ["send", "--as", ANN, "--to", BOB, text, "--timeout", "60s"];
         cli.run(&send).await?.expect(cli::OK)?;
         let killed = kill_node(&running, 1)?;
-        let end = told.line("node-1 has ended").await?;
+        let exit_line = stderr.wait_for_line("node-1 has ended").await?;
         ensure!(
-            end.contains("signal: 9") && end.contains("it will be started again"),
-            "{end}"
+            exit_line.contains("signal: 9") && exit_line.contains("it will be started again"),
+            "{exit_line}"
         );
-        told.line("node-1 is started again").await?;
+        stderr.wait_for_line("node-1 is started again").await?;
         // A process that has just started has no arguments yet, so it cannot be recognized.
-        let now = until(LIMIT, "a process runs node 1", async || {
-            process_of(&running, 1)
+        let pid = poll_until(STEP_TIMEOUT, "a process runs node 1", async || {
+            node_pid(&running, 1)
         });
-        ensure!(now.await? != killed, "the killed process still runs node 1");
+        ensure!(pid.await? != killed, "the killed process still runs node 1");
         let listen = ["listen", "--as", BOB, "--count", "1", "--json"];
-        let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
-        ensure!(came[0]["body"] == text, "{came:?}");
+        let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+        ensure!(received[0]["body"] == text, "{received:?}");
     }
     cli::interrupt(&running)?;
-    let status = within(LIMIT, "the end of roost dev", running.wait()).await??;
+    let status = with_timeout(STEP_TIMEOUT, "the end of roost dev", running.wait()).await??;
     ensure!(status.code() == Some(cli::OK), "{status}");
-    nodes_are_gone(base_port).await
+    wait_for_nodes_to_exit(base_port).await
 }
 
 /// Goal: without `--respawn` a dead node is reported and stays dead, and the others continue. When no node is left, `dev`
 /// ends. Method: kill -9 of one of three nodes, a message through the others, then kill -9 of those. No node may be started
 /// again, and `dev` ends by itself with the documented exit code.
 #[tokio::test]
-async fn a_dead_node_stays_dead_unless_asked() -> Result<()> {
+async fn dead_node_stays_down_without_respawn() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let base_port = roost_local::free_base_port(3)?;
     let mut running = start(&data_dir, base_port, &["--shards", "4"]).await?;
-    let mut told = Told::by(&mut running)?;
-    let cli = with_accounts(&data_dir, base_port, 3).await?;
+    let mut stderr = DevStderr::take_from(&mut running)?;
+    let cli = cli_with_accounts(&data_dir, base_port, 3).await?;
     for k in [2, 1, 3] {
         kill_node(&running, k)?;
-        let end = told.line(&format!("node-{k} has ended")).await?;
+        let exit_line = stderr.wait_for_line(&format!("node-{k} has ended")).await?;
         ensure!(
-            end.contains("signal: 9") && end.contains("it is not started again (see --respawn)"),
-            "{end}"
+            exit_line.contains("signal: 9")
+                && exit_line.contains("it is not started again (see --respawn)"),
+            "{exit_line}"
         );
         if k == 2 {
             let send = ["send", "--as", ANN, "--to", BOB, "on", "--timeout", "60s"];
             cli.run(&send).await?.expect(cli::OK)?;
-            let now = process_of(&running, k)?;
-            ensure!(now.is_none(), "process {now:?} runs node {k}");
+            let pid = node_pid(&running, k)?;
+            ensure!(pid.is_none(), "process {pid:?} runs node {k}");
         }
     }
-    told.line("no node is running any more").await?;
-    let status = within(LIMIT, "the end of roost dev", running.wait()).await??;
+    stderr.wait_for_line("no node is running any more").await?;
+    let status = with_timeout(STEP_TIMEOUT, "the end of roost dev", running.wait()).await??;
     ensure!(status.code() == Some(cli::INTERNAL), "{status}");
-    let mut told = told.so_far.iter();
+    let mut stderr = stderr.history.iter();
     ensure!(
-        !told.any(|line| line.contains("is started again")),
+        !stderr.any(|line| line.contains("is started again")),
         "a node was started again"
     );
-    nodes_are_gone(base_port).await
+    wait_for_nodes_to_exit(base_port).await
 }
 
 /// Waits until no process listens on any of the nodes' ports.
-pub(crate) async fn nodes_are_gone(base_port: u16) -> Result<()> {
-    let deadline = Instant::now() + ORPHAN_LIMIT;
+pub(crate) async fn wait_for_nodes_to_exit(base_port: u16) -> Result<()> {
+    let deadline = Instant::now() + ORPHAN_TIMEOUT;
     let ports = (1..=3).flat_map(|k| [0, 100, 200, 250, 300, 400].map(|kind| base_port + kind + k));
     for port in ports {
         while TcpListener::bind(("127.0.0.1", port)).is_err() {
-            let late = Instant::now() >= deadline;
+            let is_overdue = Instant::now() >= deadline;
             ensure!(
-                !late,
-                "port {port} is still in use {ORPHAN_LIMIT:?} after the death of roost dev"
+                !is_overdue,
+                "port {port} is still in use {ORPHAN_TIMEOUT:?} after the death of roost dev"
             );
             sleep(Duration::from_millis(50)).await;
         }

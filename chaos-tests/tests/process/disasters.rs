@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 use roost_chaos_tests::backups::Backups;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::{cli, test_cluster};
 use roost_client::wire::accounts::ChangeGroupRequest;
 use roost_client::{
@@ -26,8 +26,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::backups::{account, restore, upload};
-use crate::media::content;
-use crate::{ANN, BOB, CAROL, LIMIT};
+use crate::media::file_content;
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const FILE_BYTES: usize = 20_000;
 const RETENTION: [&str; 2] = ["--keep-last", "2"];
@@ -36,7 +36,7 @@ const RETENTION: [&str; 2] = ["--keep-last", "2"];
 enum Step {
     Backup,
     FailedBackup,
-    Damage,
+    Corrupt,
     Prune,
     Restore,
     Recover,
@@ -51,7 +51,7 @@ struct Durable {
 
 /// The events that the devices have seen, each as a user and a text.
 #[derive(Default)]
-struct Seen {
+struct Observations {
     arrived: Vec<(&'static str, String)>,
     reported: BTreeSet<(&'static str, String)>,
 }
@@ -64,50 +64,51 @@ struct Repository {
     last_good: Option<String>,
 }
 
-struct World {
+struct Fixture {
     cluster: TestCluster,
-    chance: StdRng,
+    rng: StdRng,
     repositories: Vec<Repository>,
     /// Ann writes to Bob and to a group, which Carol joins and leaves.
     ann: (Credentials, Arc<Client>),
     bob: Credentials,
     group: String,
     /// While false, Bob's device reads nothing, so that messages wait on the server.
-    is_awake: watch::Sender<bool>,
-    seen: Arc<Mutex<Seen>>,
+    is_reading: watch::Sender<bool>,
+    observations: Arc<Mutex<Observations>>,
     durable: Durable,
     sent: usize,
     tasks: JoinSet<()>,
 }
 
 #[tokio::test]
-async fn no_sequence_of_accidents_loses_the_last_backup_or_a_delivered_message() -> Result<()> {
+async fn no_failure_sequence_loses_the_last_backup_or_a_delivered_message() -> Result<()> {
     let seed: u64 = std::env::var("PROPTEST_RNG_SEED").map_or(Ok(0), |seed| seed.parse())?;
-    let mut world = World::new(seed + 1).await?;
+    let mut fixture = Fixture::new(seed + 1).await?;
     let mut steps = vec![Step::Recover];
     for (step, times) in [
         (Step::Backup, 8),
         (Step::FailedBackup, 2),
-        (Step::Damage, 3),
+        (Step::Corrupt, 3),
         (Step::Prune, 3),
         (Step::Restore, 7),
     ] {
         steps.extend(std::iter::repeat_n(step, times));
     }
-    steps.shuffle(&mut world.chance);
+    steps.shuffle(&mut fixture.rng);
     for (number, step) in steps.into_iter().enumerate() {
         println!("step {number}: {step:?}");
-        let done = world.take(step).await;
-        done.with_context(|| format!("PROPTEST_RNG_SEED={seed}, step {number}: {step:?}"))?;
+        let result = fixture.run_step(step).await;
+        result.with_context(|| format!("PROPTEST_RNG_SEED={seed}, step {number}: {step:?}"))?;
     }
-    world.check_delivery().await?;
-    world.cluster.forget().await
+    fixture.check_delivery().await?;
+    fixture.cluster.tear_down().await
 }
 
-impl World {
+impl Fixture {
     async fn new(seed: u64) -> Result<Self> {
-        let mut cluster =
-            TestCluster::prepare(Setup::nodes(3).shards(2), |config| config.founders(1))?;
+        let mut cluster = TestCluster::prepare(Setup::nodes(3).shards(2), |config| {
+            config.bootstrap_nodes(1)
+        })?;
         cluster.restart(1).await?;
         let mut devices = Vec::new();
         for user in [ANN, BOB, CAROL] {
@@ -115,10 +116,10 @@ impl World {
         }
         let options = |device| Options {
             backoff_max: Duration::from_millis(200),
-            ..cluster.anywhere(device)
+            ..cluster.client_options(device)
         };
-        let (seen, mut tasks) = (Arc::default(), JoinSet::new());
-        let is_awake = watch::Sender::new(true);
+        let (observations, mut tasks) = (Arc::default(), JoinSet::new());
+        let is_reading = watch::Sender::new(true);
         for (user, device) in [(BOB, &devices[1]), (CAROL, &devices[2])] {
             let attach = AttachOptions {
                 window_entries: 1,
@@ -128,8 +129,8 @@ impl World {
             tasks.spawn(listen(
                 client,
                 user,
-                Arc::clone(&seen),
-                is_awake.subscribe(),
+                Arc::clone(&observations),
+                is_reading.subscribe(),
             ));
         }
         let sender = Arc::new(Client::connect(Options {
@@ -142,64 +143,64 @@ impl World {
         let mut repositories = Vec::new();
         for _ in 0..2 {
             repositories.push(Repository {
-                backups: Backups::of(&cluster).await?,
+                backups: Backups::create(&cluster).await?,
                 contents: BTreeMap::new(),
                 last_good: None,
             });
         }
-        let mut world = Self {
-            chance: StdRng::seed_from_u64(seed),
+        let mut fixture = Self {
+            rng: StdRng::seed_from_u64(seed),
             repositories,
             ann: (devices[0].clone(), sender),
             bob: devices[1].clone(),
             group: group.group,
-            is_awake,
-            seen,
+            is_reading,
+            observations,
             durable: Durable::default(),
             sent: 0,
             tasks,
             cluster,
         };
-        for at in 0..2 {
-            world.traffic().await?;
-            world.backup(at).await?;
-            world.check_repository(at, false).await?;
+        for index in 0..2 {
+            fixture.generate_traffic().await?;
+            fixture.backup(index).await?;
+            fixture.check_repository(index, false).await?;
         }
-        Ok(world)
+        Ok(fixture)
     }
 
-    async fn take(&mut self, step: Step) -> Result<()> {
-        self.traffic().await?;
-        let at = self.chance.random_range(0..self.repositories.len());
-        let backups = self.repositories[at].backups.clone();
+    async fn run_step(&mut self, step: Step) -> Result<()> {
+        self.generate_traffic().await?;
+        let index = self.rng.random_range(0..self.repositories.len());
+        let backups = self.repositories[index].backups.clone();
         match step {
-            Step::Backup => self.backup(at).await?,
-            Step::FailedBackup => kill_a_backup(&backups).await?,
-            Step::Damage => self.damage(Path::new(&backups.location))?,
+            Step::Backup => self.backup(index).await?,
+            Step::FailedBackup => interrupt_backup(&backups).await?,
+            Step::Corrupt => self.corrupt(Path::new(&backups.location))?,
             Step::Prune => drop(
                 backups
                     .run(&["backup", "prune"], &["--keep-last", "1"])
                     .await?
                     .expect(cli::OK)?,
             ),
-            Step::Restore => self.restore(at).await?,
+            Step::Restore => self.restore(index).await?,
             Step::Recover => self.recover().await?,
         }
-        self.check_repository(at, matches!(step, Step::Damage))
+        self.check_repository(index, matches!(step, Step::Corrupt))
             .await?;
         if matches!(step, Step::Restore | Step::Recover) {
             self.check_delivery().await?;
         }
-        self.check_ticks()
+        self.check_receipts()
     }
 
-    async fn traffic(&mut self) -> Result<()> {
-        self.is_awake.send_replace(self.chance.random_bool(0.4));
+    async fn generate_traffic(&mut self) -> Result<()> {
+        self.is_reading.send_replace(self.rng.random_bool(0.4));
         let mut change = ChangeGroupRequest {
             group: self.group.clone(),
             ..ChangeGroupRequest::default()
         };
-        if self.chance.random() {
+        if self.rng.random() {
             &mut change.add
         } else {
             &mut change.remove
@@ -208,12 +209,12 @@ impl World {
         account(&self.cluster, &self.ann.0)?
             .change_group(change)
             .await?;
-        for _ in 0..self.chance.random_range(2..8) {
+        for _ in 0..self.rng.random_range(2..8) {
             let text = self.send(BOB.to_owned(), &[BOB]).await?;
             self.durable.texts.push(text);
         }
         self.send(self.group.clone(), &[BOB]).await?;
-        if self.chance.random_bool(0.3) {
+        if self.rng.random_bool(0.3) {
             self.durable
                 .files
                 .push(upload(&self.cluster, &self.ann.0, FILE_BYTES).await?);
@@ -231,32 +232,33 @@ impl World {
                 .await?
                 .await
         };
-        let response = within(LIMIT, "an answer", sent).await??;
+        let response = with_timeout(STEP_TIMEOUT, "an answer", sent).await??;
         ensure!(response.is_accepted(), "{response:?}");
-        let ticks: Vec<_> = recipients
+        let receipts: Vec<_> = recipients
             .iter()
             .map(|user| (*user, text.clone()))
             .collect();
-        let seen = Arc::clone(&self.seen);
+        let observations = Arc::clone(&self.observations);
         self.tasks.spawn(async move {
             let status = client.wait_status(&response, Status::Delivered).await;
             if status.is_ok_and(|response| response.status == Status::Delivered) {
-                seen.lock()
+                observations
+                    .lock()
                     .expect("no holder panics")
                     .reported
-                    .extend(ticks);
+                    .extend(receipts);
             }
         });
         Ok(text)
     }
 
-    async fn backup(&mut self, at: usize) -> Result<()> {
-        let backups = &self.repositories[at].backups;
+    async fn backup(&mut self, index: usize) -> Result<()> {
+        let backups = &self.repositories[index].backups;
         backups
             .run(&["backup"], &RETENTION)
             .await?
             .expect(cli::OK)?;
-        let newest = names(backups).await?.pop().context("no backup")?;
+        let newest = list_backups(backups).await?.pop().context("no backup")?;
         ensure!(
             is_intact(backups, &newest).await?,
             "the new backup {newest} is damaged"
@@ -265,24 +267,24 @@ impl World {
     }
 
     /// Flips a bit of any object, or deletes it.
-    fn damage(&mut self, repository: &Path) -> Result<()> {
-        let mut objects = test_cluster::files(repository)?;
+    fn corrupt(&mut self, repository: &Path) -> Result<()> {
+        let mut objects = test_cluster::list_files(repository)?;
         objects.sort();
-        let object = objects.choose(&mut self.chance).context("no object")?;
+        let object = objects.choose(&mut self.rng).context("no object")?;
         let mut bytes = fs::read(object)?;
-        if bytes.is_empty() || self.chance.random_bool(0.3) {
+        if bytes.is_empty() || self.rng.random_bool(0.3) {
             return Ok(fs::remove_file(object)?);
         }
-        let at = self.chance.random_range(0..bytes.len());
-        bytes[at] ^= 1;
+        let index = self.rng.random_range(0..bytes.len());
+        bytes[index] ^= 1;
         Ok(fs::write(object, bytes)?)
     }
 
-    async fn restore(&mut self, at: usize) -> Result<()> {
-        let repository = &self.repositories[at];
+    async fn restore(&mut self, index: usize) -> Result<()> {
+        let repository = &self.repositories[index];
         let Some(name) = &repository.last_good else {
             // Damage has hit the only backup.
-            return self.backup(at).await;
+            return self.backup(index).await;
         };
         restore(&mut self.cluster, &repository.backups, &["--backup", name]).await?;
         self.durable = repository.contents[name].clone();
@@ -296,22 +298,22 @@ impl World {
         }
         let cluster = &self.cluster;
         let has_grown = async || {
-            let is_still = cluster
+            let has_no_moves = cluster
                 .admin()?
                 .status()
                 .await
                 .is_ok_and(|it| it.moves.is_empty());
-            Ok((is_still && cluster.has_replicas(3).await?).then_some(()))
+            Ok((has_no_moves && cluster.has_replicas(3).await?).then_some(()))
         };
-        until(LIMIT, "three replicas", has_grown).await?;
+        poll_until(STEP_TIMEOUT, "three replicas", has_grown).await?;
         self.cluster.kill(1).await?;
         let durable = self.durable.clone();
-        self.traffic().await?;
+        self.generate_traffic().await?;
         self.durable = durable;
         self.cluster.local.kill_all().await?;
         self.cluster.local.node_mut(1).start()?;
         let roost = &self.repositories[0].backups.cli;
-        let words = [
+        let args = [
             "shard",
             "recover",
             "all",
@@ -319,18 +321,18 @@ impl World {
             "node-2,node-3",
             "--accept-data-loss",
         ];
-        until(LIMIT, "the recovery", async || {
-            Ok(roost.run(&words).await?.expect(cli::OK).ok())
+        poll_until(STEP_TIMEOUT, "the recovery", async || {
+            Ok(roost.run(&args).await?.expect(cli::OK).ok())
         })
         .await?;
         Ok(self.cluster.local.node_mut(1).wait_ready().await?)
     }
 
     /// Only damage may take the last good backup away without a newer one.
-    async fn check_repository(&mut self, at: usize, is_damaged: bool) -> Result<()> {
-        let repository = &mut self.repositories[at];
+    async fn check_repository(&mut self, index: usize, is_corrupted: bool) -> Result<()> {
+        let repository = &mut self.repositories[index];
         let before = repository.last_good.take();
-        for name in names(&repository.backups).await?.into_iter().rev() {
+        for name in list_backups(&repository.backups).await?.into_iter().rev() {
             let contents = repository.contents.entry(name.clone());
             contents.or_insert_with(|| self.durable.clone());
             if repository.last_good.is_none() && is_intact(&repository.backups, &name).await? {
@@ -338,7 +340,7 @@ impl World {
             }
         }
         ensure!(
-            is_damaged || repository.last_good >= before,
+            is_corrupted || repository.last_good >= before,
             "the last good backup {before:?} is gone"
         );
         Ok(())
@@ -346,7 +348,7 @@ impl World {
 
     /// New messages reach Bob and every listed member, and so does all that the cluster must have.
     async fn check_delivery(&mut self) -> Result<()> {
-        self.is_awake.send_replace(true);
+        self.is_reading.send_replace(true);
         let group = account(&self.cluster, &self.ann.0)?
             .group(&self.group)
             .await?;
@@ -362,14 +364,25 @@ impl World {
             "Bob has been dropped from the group"
         );
         for (to, recipients) in [(self.group.clone(), &members[..]), (BOB.to_owned(), &[BOB])] {
-            let tick = (BOB, self.send(to, recipients).await?);
-            let is_reported = async || Ok(self.seen().reported.contains(&tick).then_some(()));
-            until(LIMIT, "the second tick of a new message", is_reported).await?;
+            let receipt = (BOB, self.send(to, recipients).await?);
+            let is_reported = async || {
+                Ok(self
+                    .observations()
+                    .reported
+                    .contains(&receipt)
+                    .then_some(()))
+            };
+            poll_until(
+                STEP_TIMEOUT,
+                "the second tick of a new message",
+                is_reported,
+            )
+            .await?;
         }
-        self.check_ticks()?;
+        self.check_receipts()?;
         for text in &self.durable.texts {
             ensure!(
-                self.seen().arrived.contains(&(BOB, text.clone())),
+                self.observations().arrived.contains(&(BOB, text.clone())),
                 "message {text} is lost"
             );
         }
@@ -380,7 +393,7 @@ impl World {
                 .download(ANN, file, self.cluster.directory(), |_, _| ())
                 .await?;
             ensure!(
-                fs::read(&saved)? == content(FILE_BYTES),
+                fs::read(&saved)? == file_content(FILE_BYTES),
                 "a file has changed"
             );
             fs::remove_file(saved)?;
@@ -388,9 +401,9 @@ impl World {
         Ok(())
     }
 
-    fn check_ticks(&self) -> Result<()> {
-        let (seen, mut arrived) = (self.seen(), BTreeSet::new());
-        for message in &seen.arrived {
+    fn check_receipts(&self) -> Result<()> {
+        let (observations, mut arrived) = (self.observations(), BTreeSet::new());
+        for message in &observations.arrived {
             // A group repeats the messages that were on their way to its members during the backup.
             let may_repeat = message.1.ends_with(&self.group);
             ensure!(
@@ -398,7 +411,7 @@ impl World {
                 "{message:?} has arrived twice"
             );
         }
-        let lost = seen
+        let lost = observations
             .reported
             .iter()
             .find(|message| !arrived.contains(message));
@@ -409,25 +422,26 @@ impl World {
         Ok(())
     }
 
-    fn seen(&self) -> std::sync::MutexGuard<'_, Seen> {
-        self.seen.lock().expect("no holder panics")
+    fn observations(&self) -> std::sync::MutexGuard<'_, Observations> {
+        self.observations.lock().expect("no holder panics")
     }
 }
 
 async fn listen(
     client: Client,
     user: &'static str,
-    seen: Arc<Mutex<Seen>>,
-    mut is_awake: watch::Receiver<bool>,
+    observations: Arc<Mutex<Observations>>,
+    mut is_reading: watch::Receiver<bool>,
 ) {
     let mut entries = client.entries();
     while let Some(incoming) = entries.next().await {
-        if is_awake.wait_for(|is_awake| *is_awake).await.is_err() {
+        if is_reading.wait_for(|is_reading| *is_reading).await.is_err() {
             return;
         }
         if let Incoming::Delivery(delivery) = &incoming {
             let text = String::from_utf8_lossy(&delivery.envelope.body).into_owned();
-            seen.lock()
+            observations
+                .lock()
                 .expect("no holder panics")
                 .arrived
                 .push((user, text));
@@ -437,23 +451,23 @@ async fn listen(
 }
 
 /// Kills the command as soon as it has written something. It may have finished by then.
-async fn kill_a_backup(backups: &Backups) -> Result<()> {
-    let objects = || test_cluster::files(&Path::new(&backups.location).join("backups"));
+async fn interrupt_backup(backups: &Backups) -> Result<()> {
+    let objects = || test_cluster::list_files(&Path::new(&backups.location).join("backups"));
     let (before, key) = (objects()?, backups.key_file.display().to_string());
-    let words = [
+    let args = [
         &["backup", &backups.location, "--key-file", &key],
         &RETENTION[..],
     ]
     .concat();
-    let mut command = backups.cli.start(&words)?;
+    let mut command = backups.cli.start(&args)?;
     let has_written = async {
-        while objects()?.iter().all(|object| before.contains(object)) && !command.ended()? {
+        while objects()?.iter().all(|object| before.contains(object)) && !command.has_exited()? {
             tokio::task::yield_now().await;
         }
         anyhow::Ok(())
     };
-    within(LIMIT, "the first object", has_written).await??;
-    if command.ended()? {
+    with_timeout(STEP_TIMEOUT, "the first object", has_written).await??;
+    if command.has_exited()? {
         Ok(())
     } else {
         command.kill().await
@@ -461,7 +475,7 @@ async fn kill_a_backup(backups: &Backups) -> Result<()> {
 }
 
 /// Returns the names of the complete backups, oldest first.
-async fn names(backups: &Backups) -> Result<Vec<String>> {
+async fn list_backups(backups: &Backups) -> Result<Vec<String>> {
     let list = backups.run(&["backup", "list"], &[]).await?.stdout;
     Ok(list
         .lines()

@@ -7,16 +7,16 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::recording_client::RecordingClient;
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::Trust;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
-const INSTALL_LIMIT: Duration = Duration::from_secs(180);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(180);
 const PACKAGES: [&str; 7] = [
     "grpcio",
     "grpcio-tools",
@@ -28,9 +28,9 @@ const PACKAGES: [&str; 7] = [
     "flask-cors",
 ];
 /// Text before the codes in the schema.
-const CODES: &str = "enum Code {";
+const CODES_START: &str = "enum Code {";
 
-pub(crate) fn project() -> PathBuf {
+pub(crate) fn project_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn project() -> PathBuf {
 /// at the other end. The second example, which needs no stubs, makes each call that the documentation shows. Both trust only the
 /// node's certificate.
 #[tokio::test]
-async fn the_python_examples_send_listen_and_call() -> Result<()> {
+async fn python_examples_send_listen_and_call() -> Result<()> {
     let python = Python::prepare().await?;
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let server = cluster.local.node(1).client_url();
@@ -61,24 +61,24 @@ async fn the_python_examples_send_listen_and_call() -> Result<()> {
     };
 
     let send = ["--to", BOB, "--id", "m", "Good morning", "How are you?"];
-    let sent = python.example(&trusted, ann, &send).await?;
+    let sent = python.run_example(&trusted, ann, &send).await?;
     let accepted = |id, seq| json!({"accepted": id, "seq": seq});
     ensure!(sent == [accepted("m-1", 1), accepted("m-2", 2)], "{sent:?}");
-    let came = python.example(&trusted, bob, &["--count", "2"]).await?;
+    let received = python.run_example(&trusted, bob, &["--count", "2"]).await?;
     let entry = |seq, id, body| json!({"seq": seq, "id": id, "from": ANN, "body": body});
-    let wanted = [
+    let expected = [
         entry(1, "m-1", "Good morning"),
         entry(2, "m-2", "How are you?"),
     ];
-    ensure!(came == wanted, "{came:?}");
+    ensure!(received == expected, "{received:?}");
     cluster.wait_queued(BOB, 0).await?;
 
-    let call = async |words: &[&str]| {
-        let words = [&trusted, words].concat();
-        python.run("docs/examples/call.py", &words).await
+    let call = async |args: &[&str]| {
+        let args = [&trusted, args].concat();
+        python.run("docs/examples/call.py", &args).await
     };
-    let listed = call(&[]).await?;
-    ensure!(listed.contains("roost.v1.Messaging/Session"), "{listed}");
+    let listing = call(&[]).await?;
+    ensure!(listing.contains("roost.v1.Messaging/Session"), "{listing}");
     let health = call(&["grpc.health.v1.Health/Check"]).await?;
     ensure!(health.contains("SERVING"), "{health}");
     let header = format!("authorization: Bearer {}", cluster.local.admin_token()?);
@@ -86,19 +86,19 @@ async fn the_python_examples_send_listen_and_call() -> Result<()> {
     let status = [&admin, "roost.admin.v1.Admin/Status", "{}", "-H", &header];
     let status = python.run("docs/examples/call.py", &status).await?;
     ensure!(status.contains("cluster_id"), "{status}");
-    let [hello, send] = session_by_hand(ann)?;
+    let [hello, send] = session_frames(ann)?;
     let session = call(&["roost.v1.Messaging/Session", &hello, &send]).await?;
     ensure!(
         session.contains("welcome") && session.contains("STATUS_ACCEPTED"),
         "{session}"
     );
     cluster.wait_queued(BOB, 1).await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: the JavaScript example works over TLS. Method: Ann's client sends a message to Bob's and waits for two ticks.
 #[tokio::test]
-async fn the_javascript_example_sends_and_listens() -> Result<()> {
+async fn javascript_example_sends_and_listens() -> Result<()> {
     let modules = javascript_modules().await?;
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let Trust::File(certificate) = cluster.trust() else {
@@ -113,7 +113,7 @@ async fn the_javascript_example_sends_and_listens() -> Result<()> {
                 .save(cluster.directory())?,
         );
     }
-    let client = async |credentials: &Path, words: &[&str]| {
+    let client = async |credentials: &Path, args: &[&str]| {
         let mut client = Command::new("node");
         client
             .env("ROOST_MODULES", &modules)
@@ -122,40 +122,42 @@ async fn the_javascript_example_sends_and_listens() -> Result<()> {
             .arg(&certificate)
             .arg("--credentials")
             .arg(credentials)
-            .args(words);
-        let printed = run(&mut client).await?;
-        let lines = printed.lines().map(serde_json::from_str);
+            .args(args);
+        let stdout = run(&mut client).await?;
+        let lines = stdout.lines().map(serde_json::from_str);
         anyhow::Ok(lines.collect::<serde_json::Result<Vec<Value>>>()?)
     };
-    let (sent, came) = tokio::try_join!(
+    let (sent, received) = tokio::try_join!(
         client(&files[0], &["--to", BOB, "Good morning"]),
         client(&files[1], &["--count", "1"]),
     )?;
     ensure!(
-        matches!(&sent[..], [accepted, tick] if accepted["seq"] == 1 && tick["tick"] == "delivered"),
+        matches!(&sent[..], [accepted, receipt] if accepted["seq"] == 1 && receipt["tick"] == "delivered"),
         "{sent:?}"
     );
     ensure!(
-        matches!(&came[..], [entry] if entry["from"] == ANN && entry["body"] == "Good morning"),
-        "{came:?}"
+        matches!(&received[..], [entry] if entry["from"] == ANN && entry["body"] == "Good morning"),
+        "{received:?}"
     );
     cluster.wait_queued(BOB, 0).await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: the example client, which people copy, sees each message once although its node dies, and then ends. Found: an
 /// exception discarded its cursor and its count. Method: its node is killed after the first messages of many, and the rest
 /// is sent afterwards.
 #[tokio::test]
-async fn the_python_client_goes_on_at_another_node() -> Result<()> {
+async fn python_client_fails_over_to_another_node() -> Result<()> {
     const HALF: usize = 500;
     let python = Python::prepare().await?;
     let mut cluster = TestCluster::start(Setup::nodes(3)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&cluster.history, cluster.through(2, &ann))?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options_via(2, &ann))?;
     let bodies = vec![b"hello".to_vec(); HALF];
-    sender.send_all(BOB, "before", &bodies, LIMIT).await?;
+    sender
+        .send_all(BOB, "before", &bodies, STEP_TIMEOUT)
+        .await?;
 
     // The client connects to the first server in its list.
     let servers: Vec<String> = cluster.local.client_urls();
@@ -166,35 +168,35 @@ async fn the_python_client_goes_on_at_another_node() -> Result<()> {
         .args(["--server", &servers.join(","), "--count", &count])
         .arg("--credentials")
         .arg(credentials)
-        .args(["--timeout", &LIMIT.as_secs().to_string()])
+        .args(["--timeout", &STEP_TIMEOUT.as_secs().to_string()])
         .stdout(Stdio::piped())
         .spawn()?;
-    let printed = listener
+    let stdout = listener
         .stdout
         .take()
         .context("standard output is no pipe")?;
-    let mut printed = BufReader::new(printed).lines();
+    let mut stdout = BufReader::new(stdout).lines();
     let mut seqs = Vec::new();
     let listening = async {
-        while let Some(line) = printed.next_line().await? {
+        while let Some(line) = stdout.next_line().await? {
             let line: Value = serde_json::from_str(&line)?;
             seqs.push(line["seq"].as_u64().with_context(|| line.to_string())?);
             if seqs.len() == 1 {
                 cluster.kill(1).await?;
-                sender.send_all(BOB, "after", &bodies, LIMIT).await?;
+                sender.send_all(BOB, "after", &bodies, STEP_TIMEOUT).await?;
             }
         }
         anyhow::Ok(listener.wait().await?)
     };
-    let status = within(2 * LIMIT, "the end of the client", listening).await??;
+    let status = with_timeout(2 * STEP_TIMEOUT, "the end of the client", listening).await??;
     ensure!(status.success(), "{status} after {} messages", seqs.len());
     ensure!(seqs.iter().copied().eq(1..=2 * HALF as u64), "{seqs:?}");
     cluster.wait_queued(BOB, 0).await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// The frames of a session that sends one message, as JSON.
-fn session_by_hand(credentials: &Path) -> Result<[String; 2]> {
+fn session_frames(credentials: &Path) -> Result<[String; 2]> {
     let credentials: Value = serde_json::from_slice(&fs::read(credentials)?)?;
     let hello = json!({
         "user": credentials["user"], "device": credentials["device"], "key": credentials["key"],
@@ -213,10 +215,10 @@ fn session_by_hand(credentials: &Path) -> Result<[String; 2]> {
 /// Goal: every code that a client can get is documented with its number and its class, and no other code is. Method: compare
 /// the enum in the schema with the first three cells of the table in `docs/PROTOCOL.md`. The number determines the class.
 #[test]
-fn the_table_of_codes_is_the_schemas_enum() -> Result<()> {
-    let schema = fs::read_to_string(project().join("proto/api/roost/v1/messaging.proto"))?;
+fn documented_error_codes_match_the_schema() -> Result<()> {
+    let schema = fs::read_to_string(project_root().join("proto/api/roost/v1/messaging.proto"))?;
     let (_, codes) = schema
-        .split_once(CODES)
+        .split_once(CODES_START)
         .context("there is no enum of codes")?;
     let (codes, _) = codes.split_once('}').context("the enum has no end")?;
     let codes = codes.lines().filter_map(|line| {
@@ -231,7 +233,7 @@ fn the_table_of_codes_is_the_schemas_enum() -> Result<()> {
     });
     let codes: BTreeSet<[String; 3]> = codes.collect();
     ensure!(codes.len() > 10, "only {codes:?} were found");
-    let text = fs::read_to_string(project().join("docs/PROTOCOL.md"))?;
+    let text = fs::read_to_string(project_root().join("docs/PROTOCOL.md"))?;
     let (_, table) = text
         .split_once("| code | number |")
         .context("there is no table of codes")?;
@@ -241,10 +243,10 @@ fn the_table_of_codes_is_the_schemas_enum() -> Result<()> {
         Some([cells.next()?, cells.next()?, cells.next()?])
     });
     let rows: BTreeSet<[String; 3]> = rows.collect();
-    let differing: Vec<&[String; 3]> = codes.symmetric_difference(&rows).collect();
+    let mismatches: Vec<&[String; 3]> = codes.symmetric_difference(&rows).collect();
     ensure!(
-        differing.is_empty(),
-        "the schema and docs/PROTOCOL.md differ in {differing:?}"
+        mismatches.is_empty(),
+        "the schema and docs/PROTOCOL.md differ in {mismatches:?}"
     );
     Ok(())
 }
@@ -300,11 +302,12 @@ impl Python {
         let home = self.stubs.with_file_name("source");
         let lock = File::create(home.with_extension("lock"))?;
         lock.lock()?;
-        let ask = format!("import importlib.metadata as m; print(m.version('{package}'), end='')");
-        let version = run(Command::new(&self.binary).args(["-c", &ask])).await?;
+        let print_version =
+            format!("import importlib.metadata as m; print(m.version('{package}'), end='')");
+        let version = run(Command::new(&self.binary).args(["-c", &print_version])).await?;
         let source = home.join(format!("{package}-{version}"));
         if !source.exists() {
-            let load = [
+            let download = [
                 "-m",
                 "pip",
                 "download",
@@ -314,7 +317,7 @@ impl Python {
                 package,
             ];
             run(Command::new(&self.binary)
-                .args(load)
+                .args(download)
                 .arg(format!("{package}=={version}"))
                 .arg("--dest")
                 .arg(&home))
@@ -331,34 +334,34 @@ impl Python {
         Ok(source)
     }
 
-    async fn run(&self, program: &str, words: &[&str]) -> Result<String> {
-        run(self.command(program).args(words)).await
+    async fn run(&self, script: &str, args: &[&str]) -> Result<String> {
+        run(self.command(script).args(args)).await
     }
 
     /// A program in the project's directory.
-    pub(crate) fn command(&self, program: &str) -> Command {
+    pub(crate) fn command(&self, script: &str) -> Command {
         let mut command = Command::new(&self.binary);
         command
-            .current_dir(project())
+            .current_dir(project_root())
             .env("PYTHONPATH", &self.stubs)
-            .arg(program)
+            .arg(script)
             .stdin(Stdio::null())
             .kill_on_drop(true);
         command
     }
 
     /// The output of the first example, line by line. `server` may be followed by options.
-    async fn example(
+    async fn run_example(
         &self,
         server: &[&str],
         credentials: &Path,
-        words: &[&str],
+        args: &[&str],
     ) -> Result<Vec<Value>> {
         let credentials = credentials.to_str().context("the path is no UTF-8")?;
-        let begin = ["--credentials", credentials, "--server"];
-        let words = [&begin, server, words].concat();
-        let printed = self.run("docs/examples/send_and_listen.py", &words).await?;
-        let lines = printed.lines().map(serde_json::from_str);
+        let options = ["--credentials", credentials, "--server"];
+        let args = [&options, server, args].concat();
+        let stdout = self.run("docs/examples/send_and_listen.py", &args).await?;
+        let lines = stdout.lines().map(serde_json::from_str);
         Ok(lines.collect::<serde_json::Result<_>>()?)
     }
 }
@@ -387,19 +390,24 @@ pub(crate) async fn javascript_modules() -> Result<PathBuf> {
 /// Runs a command in the project's directory and returns its standard output. A failure returns an error with all its
 /// output.
 pub(crate) async fn run(command: &mut Command) -> Result<String> {
-    let what = format!("{command:?}");
+    let description = format!("{command:?}");
     command
-        .current_dir(project())
+        .current_dir(project_root())
         .stdin(Stdio::null())
         .kill_on_drop(true);
-    let output = within(INSTALL_LIMIT.max(LIMIT), &what, command.output()).await?;
-    let output = output.with_context(|| what.clone())?;
+    let output = with_timeout(
+        INSTALL_TIMEOUT.max(STEP_TIMEOUT),
+        &description,
+        command.output(),
+    )
+    .await?;
+    let output = output.with_context(|| description.clone())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (out, errors) = (text(&output.stdout), text(&output.stderr));
+    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
     ensure!(
         output.status.success(),
-        "{what} ended with {}: {out}{errors}",
+        "{description} ended with {}: {stdout}{stderr}",
         output.status
     );
-    Ok(out)
+    Ok(stdout)
 }

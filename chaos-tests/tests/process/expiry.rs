@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_client::{Incoming, Status};
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Goal: an expired message is removed, its sender and its recipient are told, and the conversation continues. Method: three
 /// messages to an offline user, the second with a time to live of one second. Wait for its *expired* receipt, then listen.
 #[tokio::test]
-async fn an_expired_message_is_told_to_both_sides() -> Result<()> {
+async fn expiry_is_reported_to_sender_and_recipient() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann).watch())?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann).watch())?;
     let mut responses = Vec::new();
     for (id, ttl) in [
         ("a", None),
@@ -24,18 +24,24 @@ async fn an_expired_message_is_told_to_both_sides() -> Result<()> {
         ("b", None),
     ] {
         let pending = sender.send(BOB, id, id, ttl).await?;
-        responses.push(sender.answer(pending, LIMIT).await?);
+        responses.push(sender.wait_response(pending, STEP_TIMEOUT).await?);
     }
     let expired = sender
-        .wait_status(&responses[1], Status::Delivered, LIMIT)
+        .wait_status(&responses[1], Status::Delivered, STEP_TIMEOUT)
         .await?;
     ensure!(expired.status == Status::Expired, "{expired:?}");
     cluster.wait_queued(BOB, 2).await?;
 
-    let listener = Witness::listen(&cluster.history, cluster.anywhere(&bob), None)?;
+    let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
     let (mut ids, mut skipped) = (Vec::new(), Vec::new());
     while ids.len() < 2 {
-        match roost_chaos_tests::test_cluster::within(LIMIT, "an entry", listener.next()).await? {
+        match roost_chaos_tests::test_cluster::with_timeout(
+            STEP_TIMEOUT,
+            "an entry",
+            listener.next(),
+        )
+        .await?
+        {
             Some(Incoming::Delivery(delivery)) => ids.push(delivery.envelope.id),
             Some(Incoming::Skipped { first, last, .. }) => skipped.push((first, last)),
             other => anyhow::bail!("{other:?}"),
@@ -45,6 +51,6 @@ async fn an_expired_message_is_told_to_both_sides() -> Result<()> {
         ids == ["a", "b"] && skipped == [(2, 2)],
         "{ids:?}, skipped {skipped:?}"
     );
-    drained(&cluster.history, &bob);
-    cluster.pass().await
+    record_drained(&cluster.history, &bob);
+    cluster.finish().await
 }

@@ -10,10 +10,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-pub(crate) use roost_chaos_tests::test_cluster::files;
+pub(crate) use roost_chaos_tests::test_cluster::list_files;
 
 /// Distance between two searched words of a body, so that any longer piece of the body is found.
-const MARK_EVERY: usize = 64;
+const MARKER_STRIDE_BYTES: usize = 64;
 const WORD_BYTES: usize = 8;
 
 pub(crate) fn random_bodies(count: usize, bytes: usize) -> Vec<Vec<u8>> {
@@ -40,10 +40,10 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// The words to search for.
-pub(crate) struct Marks {
+pub(crate) struct BodyMarkers {
     words: HashMap<[u8; WORD_BYTES], usize>,
     /// The first two bytes of each word, to skip most positions quickly.
-    starts: Vec<bool>,
+    prefixes: Vec<bool>,
 }
 
 /// A piece of a body.
@@ -54,18 +54,20 @@ pub(crate) struct Piece {
     pub(crate) body: usize,
 }
 
-impl Marks {
-    pub(crate) fn of(bodies: &[Vec<u8>]) -> Self {
+impl BodyMarkers {
+    pub(crate) fn new(bodies: &[Vec<u8>]) -> Self {
         let mut words = HashMap::new();
-        let mut starts = vec![false; 1 << 16];
+        let mut prefixes = vec![false; 1 << 16];
         for (body, bytes) in bodies.iter().enumerate() {
-            let words_of_body = bytes.chunks(MARK_EVERY).filter_map(<[u8]>::first_chunk);
+            let words_of_body = bytes
+                .chunks(MARKER_STRIDE_BYTES)
+                .filter_map(<[u8]>::first_chunk);
             for word in words_of_body {
                 words.insert(*word, body);
-                starts[start(word)] = true;
+                prefixes[prefix(word)] = true;
             }
         }
-        Self { words, starts }
+        Self { words, prefixes }
     }
 
     /// Number of words in one copy of all bodies.
@@ -75,8 +77,8 @@ impl Marks {
 
     /// All matches in a directory and below it, and the bodies that they belong to.
     pub(crate) fn find(&self, directory: &Path) -> Result<(Vec<Piece>, BTreeSet<usize>)> {
-        let mut places = Vec::new();
-        for file in files(directory)? {
+        let mut pieces = Vec::new();
+        for file in list_files(directory)? {
             let bytes = match fs::read(&file) {
                 Ok(bytes) => bytes,
                 // The node may delete files meanwhile.
@@ -84,29 +86,29 @@ impl Marks {
                 Err(error) => return Err(error).with_context(|| file.display().to_string()),
             };
             for (offset, word) in bytes.windows(WORD_BYTES).enumerate() {
-                if !self.starts[start(word)] {
+                if !self.prefixes[prefix(word)] {
                     continue;
                 }
                 if let Some(&body) = self.words.get(word) {
                     let (file, offset) = (file.clone(), offset as u64);
-                    places.push(Piece { file, offset, body });
+                    pieces.push(Piece { file, offset, body });
                 }
             }
         }
-        let bodies = places.iter().map(|place| place.body).collect();
-        Ok((places, bodies))
+        let bodies = pieces.iter().map(|piece| piece.body).collect();
+        Ok((pieces, bodies))
     }
 }
 
-fn start(word: &[u8]) -> usize {
+fn prefix(word: &[u8]) -> usize {
     usize::from(word[0]) << 8 | usize::from(word[1])
 }
 
 /// Flips one bit. A second call restores the file.
 pub(crate) fn flip_bit(file: &Path, offset: u64) -> Result<()> {
-    let open = File::options().read(true).write(true).open(file)?;
+    let handle = File::options().read(true).write(true).open(file)?;
     let mut byte = [0];
-    open.read_exact_at(&mut byte, offset)?;
-    open.write_all_at(&[byte[0] ^ 1], offset)?;
+    handle.read_exact_at(&mut byte, offset)?;
+    handle.write_all_at(&[byte[0] ^ 1], offset)?;
     Ok(())
 }

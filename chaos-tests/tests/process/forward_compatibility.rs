@@ -4,20 +4,20 @@ use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{self, ClientFrame, Code, ServerFrame, client_frame};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 
-use crate::{ANN, LIMIT};
+use crate::{ANN, STEP_TIMEOUT};
 
 /// A number that no enumeration has.
-const UNKNOWN: i32 = 1_000;
+const UNKNOWN_ENUM_VALUE: i32 = 1_000;
 
 /// `ClientFrame`, with contents that this version does not have.
 #[derive(prost::Message)]
-struct LaterFrame {
+struct NewerFrame {
     #[prost(bytes = "bytes", optional, tag = "1")]
     hello: Option<Bytes>,
     #[prost(bytes = "bytes", optional, tag = "2")]
@@ -27,12 +27,12 @@ struct LaterFrame {
 }
 
 /// The frame, with an unknown field in its content.
-fn later(frame: client_frame::Frame) -> Result<LaterFrame> {
+fn with_unknown_field(frame: client_frame::Frame) -> Result<NewerFrame> {
     let encoded = ClientFrame { frame: Some(frame) }.encode_to_vec();
-    let mut frame = LaterFrame::decode(&encoded[..])?;
-    let unknown = LaterFrame {
+    let mut frame = NewerFrame::decode(&encoded[..])?;
+    let unknown = NewerFrame {
         unknown: true,
-        ..LaterFrame::default()
+        ..NewerFrame::default()
     }
     .encode_to_vec();
     for content in [&mut frame.hello, &mut frame.send].into_iter().flatten() {
@@ -44,10 +44,10 @@ fn later(frame: client_frame::Frame) -> Result<LaterFrame> {
 /// Goal: unknown fields are ignored, a message of an unknown kind is rejected and holds up no other, and an unknown frame ends the session
 /// with a reason. Nothing is dropped in silence.
 #[tokio::test]
-async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_rejected() -> Result<()> {
+async fn ignores_unknown_fields_and_rejects_unknown_kinds_and_frames() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).shards(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    let hello = later(client_frame::Frame::Hello(v1::Hello {
+    let hello = with_unknown_field(client_frame::Frame::Hello(v1::Hello {
         user: ann.user,
         device: ann.device,
         key: ann.key,
@@ -64,11 +64,11 @@ async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_rejected() -> R
     let responses = grpc.streaming(
         request,
         path,
-        tonic_prost::ProstCodec::<LaterFrame, ServerFrame>::default(),
+        tonic_prost::ProstCodec::<NewerFrame, ServerFrame>::default(),
     );
     let mut responses = responses.await?.into_inner();
     let mut next = async || {
-        within(LIMIT, "a frame", responses.message())
+        with_timeout(STEP_TIMEOUT, "a frame", responses.message())
             .await??
             .and_then(|it| it.frame)
             .context("the end")
@@ -78,10 +78,10 @@ async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_rejected() -> R
     };
 
     for (position, kind, code) in [
-        (1, UNKNOWN, Some(Code::Invalid)),
+        (1, UNKNOWN_ENUM_VALUE, Some(Code::Invalid)),
         (2, v1::Kind::Text.into(), None),
     ] {
-        frames.unbounded_send(later(client_frame::Frame::Send(v1::Send {
+        frames.unbounded_send(with_unknown_field(client_frame::Frame::Send(v1::Send {
             id: format!("m{position}"),
             to: ANN.to_owned(),
             producer_id: 1,
@@ -96,14 +96,14 @@ async fn unknown_fields_are_ignored_and_unknown_kinds_and_frames_rejected() -> R
             "{response:?}"
         );
     }
-    frames.unbounded_send(LaterFrame {
+    frames.unbounded_send(NewerFrame {
         unknown: true,
-        ..LaterFrame::default()
+        ..NewerFrame::default()
     })?;
-    let end = next().await?;
+    let goodbye = next().await?;
     ensure!(
-        matches!(&end, Frame::Goodbye(it) if it.error.as_ref().map(v1::Error::code) == Some(Code::Invalid)),
-        "{end:?}"
+        matches!(&goodbye, Frame::Goodbye(it) if it.error.as_ref().map(v1::Error::code) == Some(Code::Invalid)),
+        "{goodbye:?}"
     );
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -6,22 +6,22 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use roost_chaos_tests::cli::{self, Cli, Output};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
-use roost_client::{Accounts, Answer, AttachOptions, Client, Incoming, SendOptions, Status};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
+use roost_client::{Accounts, AttachOptions, Client, Incoming, SendOptions, SendResult, Status};
 
-use crate::command_line::{column, stage};
-use crate::{ANN, BOB, CAROL, LIMIT};
+use crate::command_line::{column, start_with_users};
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 const DAVE: &str = "+15550004";
 
-async fn run(cli: &Cli, words: &[&str]) -> Result<Output> {
-    cli.run(words).await?.expect(cli::OK)
+async fn run(cli: &Cli, args: &[&str]) -> Result<Output> {
+    cli.run(args).await?.expect(cli::OK)
 }
 
 /// Goal: the commands of the README do what it says. Method: Ann writes to a group with Bob and Carol, and only Bob reads.
 #[tokio::test]
-async fn a_group_on_the_command_line() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn readme_group_commands_work() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     run(&cli, &["account", "add", CAROL, "--device", "phone"]).await?;
     let created = run(
         &cli,
@@ -34,16 +34,16 @@ async fn a_group_on_the_command_line() -> Result<()> {
     let seq = column(&sent, "seq")[0].to_string();
 
     let listen = ["listen", "--as", BOB, "--count", "1", "--read", "--json"];
-    let came = run(&cli, &listen).await?.json()?;
+    let received = run(&cli, &listen).await?.json()?;
     ensure!(
-        column(&came, "body") == ["Good morning"] && column(&came, "group") == [group],
-        "{came:?}"
+        column(&received, "body") == ["Good morning"] && column(&received, "group") == [group],
+        "{received:?}"
     );
-    let ticks = format!("delivered to 1 of 2: {BOB}\nread by 1 of 2: {BOB}\n");
-    let asked = ["group", "receipts", "--as", ANN, group, &seq];
-    roost_chaos_tests::test_cluster::until(LIMIT, "Bob's ticks", async || {
-        let shown = run(&cli, &asked).await?.stdout;
-        Ok((shown == ticks).then_some(()))
+    let expected = format!("delivered to 1 of 2: {BOB}\nread by 1 of 2: {BOB}\n");
+    let query_receipts = ["group", "receipts", "--as", ANN, group, &seq];
+    roost_chaos_tests::test_cluster::poll_until(STEP_TIMEOUT, "Bob's ticks", async || {
+        let output = run(&cli, &query_receipts).await?.stdout;
+        Ok((output == expected).then_some(()))
     })
     .await?;
 
@@ -51,8 +51,11 @@ async fn a_group_on_the_command_line() -> Result<()> {
     std::fs::write(&file, b"\x89PNG 8 b")?;
     let file = file.to_str().context("a path that is no text")?;
     run(&cli, &["group", "avatar", "--as", ANN, group, file]).await?;
-    let shown = run(&cli, &["profile", "--as", CAROL, group]).await?;
-    ensure!(shown.stdout == "Friends\t8 bytes of picture\n", "{shown:?}");
+    let output = run(&cli, &["profile", "--as", CAROL, group]).await?;
+    ensure!(
+        output.stdout == "Friends\t8 bytes of picture\n",
+        "{output:?}"
+    );
 
     run(&cli, &["group", "role", "--as", ANN, group, BOB, "owner"]).await?;
     run(&cli, &["group", "remove", "--as", ANN, group, ANN]).await?;
@@ -62,8 +65,8 @@ async fn a_group_on_the_command_line() -> Result<()> {
         "{members:?}"
     );
     let link = run(&cli, &["group", "invite", "--as", BOB, group]).await?;
-    let joined = ["group", "join", "--as", ANN, link.stdout.trim()];
-    run(&cli, &joined).await?;
+    let join = ["group", "join", "--as", ANN, link.stdout.trim()];
+    run(&cli, &join).await?;
     run(
         &cli,
         &["send", "--as", ANN, "--to", group, "Here I am again"],
@@ -72,19 +75,19 @@ async fn a_group_on_the_command_line() -> Result<()> {
     run(&cli, &["group", "remove", "--as", ANN, group, ANN]).await?;
     let rejected = ["send", "--as", ANN, "--to", group, "Still there?"];
     cli.run(&rejected).await?.expect(cli::REJECTED)?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Messages that each writer sends.
 const MESSAGES: usize = 200;
 
 /// Sends messages one after the other, and returns the answers.
-async fn write(client: &Client, group: &str) -> Result<Vec<Answer>> {
+async fn send_messages(client: &Client, group: &str) -> Result<Vec<SendResult>> {
     let mut responses = Vec::new();
     for number in 0..MESSAGES {
         let sending = client.send(group, format!("{number}"), SendOptions::default());
         responses.push(
-            within(LIMIT, "the place for a message", sending)
+            with_timeout(STEP_TIMEOUT, "the place for a message", sending)
                 .await??
                 .await?,
         );
@@ -93,56 +96,62 @@ async fn write(client: &Client, group: &str) -> Result<Vec<Answer>> {
 }
 
 /// Reads `count` messages, and returns their ids by their places in the group.
-async fn read(client: &Client, group: &str, count: usize) -> Result<BTreeMap<u64, String>> {
-    let (mut entries, mut came) = (client.entries(), BTreeMap::new());
-    while came.len() < count {
-        let incoming = within(LIMIT, "a message", entries.next()).await?;
+async fn receive_messages(
+    client: &Client,
+    group: &str,
+    count: usize,
+) -> Result<BTreeMap<u64, String>> {
+    let (mut entries, mut received) = (client.entries(), BTreeMap::new());
+    while received.len() < count {
+        let incoming = with_timeout(STEP_TIMEOUT, "a message", entries.next()).await?;
         let incoming = incoming.context("the client has ended")?;
         client.ack(incoming.cursor());
         let Incoming::Delivery(delivery) = incoming else {
             continue;
         };
         let envelope = delivery.envelope;
-        let place = envelope.message_ref.context("no place in the group")?.seq;
+        let seq = envelope.message_ref.context("no place in the group")?.seq;
         ensure!(envelope.group == group, "{envelope:?}");
-        let last = came.last_key_value().map_or(0, |(last, _)| *last);
-        ensure!(place > last, "{place} after {last}: twice, or not in order");
-        came.insert(place, envelope.id);
+        let last = received.last_key_value().map_or(0, |(last, _)| *last);
+        ensure!(seq > last, "{seq} after {last}: twice, or not in order");
+        received.insert(seq, envelope.id);
     }
-    Ok(came)
+    Ok(received)
 }
 
 /// Goal: every other member gets a message of a group once, and all get them in the same order, while leaders die. Method: three
 /// members write, and the leaders of the group's shard and of a member's shard are killed. The fourth member comes at the end, and only
 /// then the writers have the second tick.
 #[tokio::test]
-async fn members_get_everything_once_while_leaders_die() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
-    let mut people = Vec::new();
+async fn members_receive_each_message_once_across_failovers() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut members = Vec::new();
     for user in [ANN, BOB, CAROL, DAVE] {
-        people.push(cluster.add_device(user, "phone").await?);
+        members.push(cluster.add_device(user, "phone").await?);
     }
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let others = people[1..].iter().map(|person| person.user.clone());
-    let created = accounts.login(&people[0])?;
+    let others = members[1..].iter().map(|member| member.user.clone());
+    let created = accounts.login(&members[0])?;
     let group = created
         .create_group("Friends", others.collect())
         .await?
         .group;
-    let connect = |at: usize| {
+    let connect = |index: usize| {
         let options = cluster
-            .anywhere(&people[at])
+            .client_options(&members[index])
             .attach(AttachOptions::default());
         Client::connect(options.watch())
     };
     let writers = [connect(0)?, connect(1)?, connect(2)?];
     let dave = cluster
-        .anywhere(&people[3])
+        .client_options(&members[3])
         .attach(AttachOptions::default());
 
-    let talk = async {
-        let writing = try_join_all(writers.iter().map(|writer| write(writer, &group)));
-        let reading = writers.iter().map(|it| read(it, &group, 2 * MESSAGES));
+    let chat = async {
+        let writing = try_join_all(writers.iter().map(|writer| send_messages(writer, &group)));
+        let reading = writers
+            .iter()
+            .map(|it| receive_messages(it, &group, 2 * MESSAGES));
         tokio::try_join!(writing, try_join_all(reading))
     };
     let kill = async {
@@ -153,37 +162,39 @@ async fn members_get_everything_once_while_leaders_die() -> Result<()> {
         }
         anyhow::Ok(())
     };
-    let ((responses, came), ()) = tokio::try_join!(talk, kill)?;
+    let ((responses, received), ()) = tokio::try_join!(chat, kill)?;
 
-    let responses: Vec<Answer> = responses.into_iter().flatten().collect();
+    let responses: Vec<SendResult> = responses.into_iter().flatten().collect();
     let mut accepted = BTreeMap::new();
     for response in &responses {
-        let place = response.place.with_context(|| format!("{response:?}"))?;
+        let message_ref = response
+            .message_ref
+            .with_context(|| format!("{response:?}"))?;
         ensure!(response.status == Status::Accepted, "{response:?}");
-        accepted.insert(place.seq, response.id.clone());
+        accepted.insert(message_ref.seq, response.id.clone());
     }
     ensure!(
         accepted.len() == responses.len(),
         "two messages have one place"
     );
-    for came in &came {
-        let differs = came
+    for received in &received {
+        let mismatch = received
             .iter()
-            .find(|(place, id)| accepted.get(place) != Some(id));
-        ensure!(differs.is_none(), "{differs:?} was not accepted there");
+            .find(|(message_ref, id)| accepted.get(message_ref) != Some(id));
+        ensure!(mismatch.is_none(), "{mismatch:?} was not accepted there");
     }
     let last = responses.last().context("nothing was sent")?;
-    let ticks = accounts.login(&people[2])?;
-    let place = last.place.context("no place")?.seq;
-    let ticks = ticks.group_ticks(&group, place).await?;
-    if ticks.recipients != 3 || ticks.delivered_to.contains(&people[3].user) {
-        bail!("Dave was not there: {ticks:?}");
+    let receipts = accounts.login(&members[2])?;
+    let message_ref = last.message_ref.context("no place")?.seq;
+    let receipts = receipts.group_receipts(&group, message_ref).await?;
+    if receipts.recipients != 3 || receipts.delivered_to.contains(&members[3].user) {
+        bail!("Dave was not there: {receipts:?}");
     }
 
     let dave = Client::connect(dave)?;
-    ensure!(read(&dave, &group, accepted.len()).await? == accepted);
+    ensure!(receive_messages(&dave, &group, accepted.len()).await? == accepted);
     let delivered = writers[2].wait_status(last, Status::Delivered);
-    let delivered = within(LIMIT, "the second tick", delivered).await??;
+    let delivered = with_timeout(STEP_TIMEOUT, "the second tick", delivered).await??;
     ensure!(delivered.status == Status::Delivered, "{delivered:?}");
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::recording_client::RecordingClient;
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::Credentials;
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{Code, Hello, ServerFrame};
@@ -16,32 +16,32 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// The first bytes of every HTTP/2 client: preface, settings and their acknowledgement.
 pub(crate) const PREFACE: &[u8] =
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\0\x04\x01\0\0\0\0";
 /// The beginning of a request that is never completed.
-const REQUEST: &[u8] = b"GET /readyz HTTP/1.1\r\nhost: ";
+const PARTIAL_REQUEST: &[u8] = b"GET /readyz HTTP/1.1\r\nhost: ";
 
 /// What a stranger does until the node closes its connection.
 #[derive(Clone, Copy, Debug)]
-enum Manner {
+enum Behavior {
     /// Sends these bytes at once, and then no more.
-    Says(&'static [u8]),
+    Sends(&'static [u8]),
     /// Sends these bytes one at a time, slower than allowed.
     Trickles(&'static [u8]),
 }
 
 /// Returns when the node has closed the connection.
-async fn is_closed(address: SocketAddr, manner: Manner) -> Result<()> {
-    let (mut from, mut to) = TcpStream::connect(address).await?.into_split();
-    let say = async {
-        match manner {
-            Manner::Says(bytes) => to.write_all(bytes).await?,
-            Manner::Trickles(bytes) => {
+async fn wait_for_close(address: SocketAddr, behavior: Behavior) -> Result<()> {
+    let (mut reader, mut writer) = TcpStream::connect(address).await?.into_split();
+    let write = async {
+        match behavior {
+            Behavior::Sends(bytes) => writer.write_all(bytes).await?,
+            Behavior::Trickles(bytes) => {
                 for byte in bytes {
-                    to.write_u8(*byte).await?;
+                    writer.write_u8(*byte).await?;
                     sleep(Duration::from_millis(500)).await;
                 }
             }
@@ -51,53 +51,58 @@ async fn is_closed(address: SocketAddr, manner: Manner) -> Result<()> {
     };
     let read = async {
         let mut response = [0; 1024];
-        while from.read(&mut response).await.is_ok_and(|read| read > 0) {}
+        while reader.read(&mut response).await.is_ok_and(|read| read > 0) {}
     };
     let closed = async {
         tokio::select! {
             () = read => {}
-            _ = say => {}
+            _ = write => {}
         }
     };
-    within(LIMIT, &format!("{address} closes on {manner:?}"), closed).await
+    with_timeout(
+        STEP_TIMEOUT,
+        &format!("{address} closes on {behavior:?}"),
+        closed,
+    )
+    .await
 }
 
 /// Goal: a connection without a valid request is closed, on every port, and sessions continue. Method: connections that are
 /// silent, stop after a beginning, or send slowly, beside a client whose session is older than all of them.
 #[tokio::test]
-async fn a_connection_that_asks_for_nothing_is_closed_on_every_port() -> Result<()> {
+async fn closes_connections_without_a_request_on_every_port() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
         cluster.add_device(BOB, "phone").await?,
     );
-    let client = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
+    let client = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     client.client().ready().await?;
     let node = cluster.local.node(1);
     let ports = [
         (node.client_address(), PREFACE),
         (node.peer_address(), PREFACE),
-        (node.http_address(), REQUEST),
+        (node.http_address(), PARTIAL_REQUEST),
         (node.admin_address(), PREFACE),
     ];
-    let strangers = ports.into_iter().flat_map(|(address, beginning)| {
-        let manners = [
-            Manner::Says(b""),
-            Manner::Says(beginning),
-            Manner::Trickles(beginning),
+    let connections = ports.into_iter().flat_map(|(address, prefix)| {
+        let behaviors = [
+            Behavior::Sends(b""),
+            Behavior::Sends(prefix),
+            Behavior::Trickles(prefix),
         ];
-        manners.map(|manner| is_closed(address, manner))
+        behaviors.map(|behavior| wait_for_close(address, behavior))
     });
-    futures::future::try_join_all(strangers).await?;
+    futures::future::try_join_all(connections).await?;
     let pending = client.send(&bob.user, "m-1", "still here", None).await?;
-    let response = client.answer(pending, LIMIT).await?;
+    let response = client.wait_response(pending, STEP_TIMEOUT).await?;
     ensure!(response.is_accepted(), "{response:?}");
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Returns how a new session on this connection ends after the client sends these bytes as a frame after its hello. The bytes are
 /// encoded as field 1, like the hello in its frame.
-pub(crate) async fn end_after(
+pub(crate) async fn goodbye_after(
     channel: Channel,
     device: &Credentials,
     frame: Vec<u8>,
@@ -117,7 +122,7 @@ pub(crate) async fn end_after(
     let request = tonic::Request::new(frames);
     let mut responses = client.streaming(request, method, codec).await?.into_inner();
     loop {
-        let response = within(LIMIT, "a goodbye", responses.message()).await??;
+        let response = with_timeout(STEP_TIMEOUT, "a goodbye", responses.message()).await??;
         let response = response.context("the session ended without a goodbye")?;
         if let Some(Frame::Goodbye(goodbye)) = response.frame {
             return goodbye.error.context("the goodbye has no reason");
@@ -128,7 +133,7 @@ pub(crate) async fn end_after(
 /// Goal: a client whose frame cannot be decoded is told so. Otherwise it would reconnect and send the same frame again,
 /// endlessly. Method: bytes that are no message, and a frame over the size limit.
 #[tokio::test]
-async fn a_client_is_told_that_its_frame_cannot_be_decoded() -> Result<()> {
+async fn reports_undecodable_frame_to_the_client() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let channel = cluster.servers().endpoints()?[0].connect().await?;
@@ -136,12 +141,12 @@ async fn a_client_is_told_that_its_frame_cannot_be_decoded() -> Result<()> {
         (vec![0xff; 4], Code::Invalid),
         (vec![0; 9 << 20], Code::TooLarge),
     ] {
-        let error = end_after(channel.clone(), &ann, frame).await?;
+        let error = goodbye_after(channel.clone(), &ann, frame).await?;
         ensure!(error.code() == code && !error.retryable, "{error:?}");
     }
-    until(LIMIT, "the log mentions it", async || {
+    poll_until(STEP_TIMEOUT, "the log mentions it", async || {
         Ok(cluster.log(1)?.contains("cannot be decoded").then_some(()))
     })
     .await?;
-    cluster.pass().await
+    cluster.finish().await
 }

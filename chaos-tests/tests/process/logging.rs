@@ -5,16 +5,16 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use anyhow::{Result, ensure};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{Client, SendOptions};
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Goal: a node whose standard output and error are never read starts, accepts messages, counts the
 /// lines that it drops, and exits, also with an error message. Method: its log file is a full pipe.
 #[tokio::test]
-async fn a_stalled_log_blocks_neither_messages_nor_the_exit() -> Result<()> {
+async fn stalled_log_blocks_neither_messages_nor_exit() -> Result<()> {
     let setup = Setup::nodes(1).shards(1).toml("[log]\nfilter = 'trace'");
     let mut cluster = TestCluster::prepare(setup, |config| config)?;
     let node = cluster.local.node(1);
@@ -29,19 +29,24 @@ async fn a_stalled_log_blocks_neither_messages_nor_the_exit() -> Result<()> {
 
     // Waits for readiness itself, because the lab would block on the pipe to report an error.
     cluster.local.node_mut(1).start()?;
-    until(LIMIT, "the node is ready", async || {
+    poll_until(STEP_TIMEOUT, "the node is ready", async || {
         let response = cluster.local.node(1).get("/readyz").await;
         Ok(response.ok().filter(|response| response.status == 200))
     })
     .await?;
-    let ann = Client::connect(cluster.anywhere(&cluster.add_device(ANN, "phone").await?))?;
+    let ann = Client::connect(cluster.client_options(&cluster.add_device(ANN, "phone").await?))?;
     cluster.add_device(BOB, "phone").await?;
     let send = async || {
         let sent = async { ann.send(BOB, "x", SendOptions::default()).await?.await };
-        ensure!(within(LIMIT, "an answer", sent).await??.error.is_none());
+        ensure!(
+            with_timeout(STEP_TIMEOUT, "an answer", sent)
+                .await??
+                .error
+                .is_none()
+        );
         Ok(())
     };
-    until(LIMIT, "dropped lines", async || {
+    poll_until(STEP_TIMEOUT, "dropped lines", async || {
         for _ in 0..10 {
             send().await?;
         }
@@ -54,10 +59,14 @@ async fn a_stalled_log_blocks_neither_messages_nor_the_exit() -> Result<()> {
     send().await?;
 
     let node = cluster.local.node_mut(1);
-    let status = node.terminate(LIMIT).await?;
+    let status = node.terminate(STEP_TIMEOUT).await?;
     ensure!(status.success(), "{status}");
     node.overrides_mut().toml = "[cluster]\nshards = 2".to_owned();
     node.start()?;
-    ensure!(!within(LIMIT, "the exit", node.wait()).await??.success());
-    cluster.forget().await
+    ensure!(
+        !with_timeout(STEP_TIMEOUT, "the exit", node.wait())
+            .await??
+            .success()
+    );
+    cluster.tear_down().await
 }

@@ -55,7 +55,7 @@ mod xmpp_resumption;
 use std::time::Duration;
 
 /// Limit for each step of a test, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";

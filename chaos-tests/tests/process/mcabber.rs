@@ -5,18 +5,18 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
+use roost_chaos_tests::recording_client::RecordingClient;
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
 use roost_chaos_tests::xmpp::Account;
-use roost_client::{Accounts, AttachOptions, Client, Incoming, Trust, text_of};
+use roost_client::{Accounts, AttachOptions, Client, Incoming, Trust, message_text};
 use tokio::process::Command;
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Goal: two people talk, one of them in a terminal with mcabber, which is older than most of XMPP's extensions. Method: mcabber takes
 /// commands from a pipe and writes its conversations into files.
 #[tokio::test]
-async fn mcabber_talks() -> Result<()> {
+async fn mcabber_exchanges_messages_with_a_native_client() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
@@ -28,8 +28,8 @@ async fn mcabber_talks() -> Result<()> {
         bail!("the nodes have no certificate");
     };
     let home = tempfile::tempdir()?;
-    let at = |name: &str| home.path().join(name);
-    fs::create_dir(at("log"))?;
+    let path = |name: &str| home.path().join(name);
+    fs::create_dir(path("log"))?;
     let settings = format!(
         "set jid = {ANN}@localhost\nset password = {}\nset server = 127.0.0.1\nset port = {}\nset tls = 1\n\
          set ssl_ca = {}\nset ssl_ignore_checks = 1\nset logging = 1\nset logging_dir = {}\nset fifo_name = {}\n\
@@ -37,12 +37,12 @@ async fn mcabber_talks() -> Result<()> {
         account.password,
         cluster.local.node(1).xmpp_address().port(),
         certificate.display(),
-        at("log").display(),
-        at("commands").display(),
+        path("log").display(),
+        path("commands").display(),
     );
-    fs::write(at("settings"), settings)?;
+    fs::write(path("settings"), settings)?;
     // mcabber needs a terminal, and `script` makes one.
-    let client = format!("mcabber -f {}", at("settings").display());
+    let client = format!("mcabber -f {}", path("settings").display());
     let _client = Command::new("script")
         .args(["-qec", &client, "/dev/null"])
         .env("HOME", home.path())
@@ -53,31 +53,37 @@ async fn mcabber_talks() -> Result<()> {
         .spawn()
         .context("this test needs script")?;
 
-    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
-    let say = format!("say_to {BOB}@localhost Good evening\n");
+    let phone = Client::connect(
+        cluster
+            .client_options(&bob)
+            .attach(AttachOptions::default()),
+    )?;
+    let command = format!("say_to {BOB}@localhost Good evening\n");
     // A command is lost before the client has logged in.
-    let came = until(LIMIT, "a message of mcabber", async || {
-        if at("commands").exists() {
-            fs::write(at("commands"), &say)?;
+    let received = poll_until(STEP_TIMEOUT, "a message of mcabber", async || {
+        if path("commands").exists() {
+            fs::write(path("commands"), &command)?;
         }
-        let came = tokio::time::timeout(LIMIT / 20, phone.entries().next()).await;
-        Ok(came.ok().flatten())
+        let received = tokio::time::timeout(STEP_TIMEOUT / 20, phone.entries().next()).await;
+        Ok(received.ok().flatten())
     })
     .await?;
-    let Incoming::Delivery(delivery) = came else {
-        bail!("{came:?}");
+    let Incoming::Delivery(delivery) = received else {
+        bail!("{received:?}");
     };
-    let text = text_of(&delivery.envelope).unwrap_or_default();
+    let text = message_text(&delivery.envelope).unwrap_or_default();
     ensure!(text == "Good evening", "{text}");
 
-    let sender = Witness::connect(&cluster.history, cluster.anywhere(&bob))?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&bob))?;
     let response = b"The same to you".to_vec();
-    sender.send_all(ANN, "answer", &[response], LIMIT).await?;
-    let log = at("log").join(format!("{BOB}@localhost"));
-    until(LIMIT, "the answer in the terminal", async || {
+    sender
+        .send_all(ANN, "answer", &[response], STEP_TIMEOUT)
+        .await?;
+    let log = path("log").join(format!("{BOB}@localhost"));
+    poll_until(STEP_TIMEOUT, "the answer in the terminal", async || {
         let log = fs::read_to_string(&log).unwrap_or_default();
         Ok(log.contains("The same to you").then_some(()))
     })
     .await?;
-    cluster.pass().await
+    cluster.finish().await
 }

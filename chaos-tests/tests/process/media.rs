@@ -9,12 +9,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use prost::Message as _;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::xmpp::{Account, XmppClient};
 use roost_chaos_tests::{cli, test_cluster};
 use roost_client::{
     Accounts, AttachOptions, Client, Code, Credentials, Error, File, Incoming, Kind, SendOptions,
-    file_of,
+    message_file,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -22,12 +22,12 @@ use tokio::net::TcpStream;
 use tokio::process::Child;
 use tokio::sync::Notify;
 
-use crate::command_line::{column, stage};
+use crate::command_line::{column, start_with_users};
 use crate::examples::Python;
-use crate::{ANN, BOB, CAROL, LIMIT};
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 /// Bytes that do not repeat within a block.
-pub(crate) fn content(bytes: usize) -> Vec<u8> {
+pub(crate) fn file_content(bytes: usize) -> Vec<u8> {
     (0..bytes as u64)
         .map(|n| (n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
         .collect()
@@ -37,12 +37,12 @@ pub(crate) fn content(bytes: usize) -> Vec<u8> {
 pub(crate) const PHOTOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/photos/");
 
 /// The files of users on the disks of these nodes, each copy counted.
-pub(crate) fn copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize> {
+pub(crate) fn count_copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize> {
     let mut count = 0;
     for k in nodes {
         let media = cluster.local.node(*k).data_dir().join("media");
         if media.exists() {
-            count += test_cluster::files(&media)?.len();
+            count += test_cluster::list_files(&media)?.len();
         }
     }
     Ok(count)
@@ -51,8 +51,8 @@ pub(crate) fn copies(cluster: &TestCluster, nodes: &[u16]) -> Result<usize> {
 /// Goal: the commands of the README do what it says, and no node keeps what everybody has. Method: Ann sends a photograph and a film
 /// while Bob is away; he saves them.
 #[tokio::test]
-async fn files_on_the_command_line() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn cli_sends_and_saves_files() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let saved = cluster.directory().join("saved");
     fs::create_dir(&saved)?;
     for (name, text) in [("coffee.jpg", "Look!"), ("coffee.mp4", "")] {
@@ -60,118 +60,142 @@ async fn files_on_the_command_line() -> Result<()> {
         let send = ["send", "--as", ANN, "--to", BOB, "--file", &path, text];
         cli.run(&send).await?.expect(cli::OK)?;
     }
-    ensure!(copies(&cluster, &[1])? == 2, "the node has not two files");
+    ensure!(
+        count_copies(&cluster, &[1])? == 2,
+        "the node has not two files"
+    );
     let directory = saved.to_str().context("the path is no UTF-8")?;
     let listen = [
         "listen", "--as", BOB, "--count", "2", "--save", directory, "--json",
     ];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     ensure!(
-        column(&came, "body") == ["coffee.jpg (48 kB): Look!", "coffee.mp4 (47 kB)"]
-            && column(&came, "kind") == ["file", "file"],
-        "{came:?}"
+        column(&received, "body") == ["coffee.jpg (48 kB): Look!", "coffee.mp4 (47 kB)"]
+            && column(&received, "kind") == ["file", "file"],
+        "{received:?}"
     );
     for name in ["coffee.jpg", "coffee.mp4"] {
-        let same = fs::read(saved.join(name))? == fs::read(format!("{PHOTOS}{name}"))?;
-        ensure!(same, "{name} has changed");
+        let is_identical = fs::read(saved.join(name))? == fs::read(format!("{PHOTOS}{name}"))?;
+        ensure!(is_identical, "{name} has changed");
     }
-    ensure!(copies(&cluster, &[1])? == 0, "the node keeps files");
-    cluster.pass().await
+    ensure!(count_copies(&cluster, &[1])? == 0, "the node keeps files");
+    cluster.finish().await
 }
 
 /// Goal: a file arrives whole although nodes die while it is uploaded and downloaded, and only the people of the conversation get it.
 #[tokio::test]
-async fn a_file_arrives_whole_while_nodes_die() -> Result<()> {
+async fn file_arrives_intact_while_nodes_are_killed() -> Result<()> {
     const BYTES: usize = 12 << 20;
-    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
-    let mut people = Vec::new();
+    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut users = Vec::new();
     for user in [ANN, BOB, CAROL] {
-        people.push(cluster.add_device(user, "phone").await?);
+        users.push(cluster.add_device(user, "phone").await?);
     }
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("film.mp4");
-    fs::write(&path, content(BYTES))?;
+    fs::write(&path, file_content(BYTES))?;
 
-    let has_begun = Notify::new();
-    let ann = accounts.login(&people[0])?;
-    let note = |_, _| has_begun.notify_one();
-    let uploading = within(LIMIT * 2, "an upload", ann.upload(&path, BOB, note));
+    let started = Notify::new();
+    let ann = accounts.login(&users[0])?;
+    let on_progress = |_, _| started.notify_one();
+    let uploading = with_timeout(
+        STEP_TIMEOUT * 2,
+        "an upload",
+        ann.upload(&path, BOB, on_progress),
+    );
     let (file, ()) = tokio::try_join!(
         async { Ok(uploading.await??) },
-        kill(&mut cluster, 1, &has_begun)
+        kill_during_transfer(&mut cluster, 1, &started)
     )?;
     ensure!(
         file.size == BYTES as u64 && file.r#type == "video/mp4",
         "{file:?}"
     );
 
-    let carol = accounts.login(&people[2])?;
+    let carol = accounts.login(&users[2])?;
     let stolen = carol
         .download(ANN, &file, directory.path(), |_, _| ())
         .await;
-    let is_absent =
+    let is_not_found =
         |error: &Error| matches!(error, Error::Rejected(it) if it.code == Code::NotFound);
-    ensure!(stolen.as_ref().is_err_and(is_absent), "{stolen:?}");
+    ensure!(stolen.as_ref().is_err_and(is_not_found), "{stolen:?}");
 
-    let has_begun = Notify::new();
-    let note = |_, _| has_begun.notify_one();
-    let bob = accounts.login(&people[1])?;
-    let downloading = bob.download(ANN, &file, directory.path(), note);
-    let downloading = within(LIMIT * 2, "a download", downloading);
+    let started = Notify::new();
+    let on_progress = |_, _| started.notify_one();
+    let bob = accounts.login(&users[1])?;
+    let downloading = bob.download(ANN, &file, directory.path(), on_progress);
+    let downloading = with_timeout(STEP_TIMEOUT * 2, "a download", downloading);
     let (saved, ()) = tokio::try_join!(
         async { Ok(downloading.await??) },
-        kill(&mut cluster, 2, &has_begun)
+        kill_during_transfer(&mut cluster, 2, &started)
     )?;
     ensure!(saved.ends_with("film (2).mp4"), "{}", saved.display());
-    ensure!(fs::read(saved)? == content(BYTES), "the file has changed");
+    ensure!(
+        fs::read(saved)? == file_content(BYTES),
+        "the file has changed"
+    );
 
-    let left = fs::read_dir(directory.path())?.count();
-    ensure!(left == 2, "{left} files instead of the two films");
-    cluster.pass().await
+    let remaining = fs::read_dir(directory.path())?.count();
+    ensure!(remaining == 2, "{remaining} files instead of the two films");
+    cluster.finish().await
 }
 
 /// Kills a node once a transfer has begun, and starts it again.
-async fn kill(cluster: &mut TestCluster, node: u16, has_begun: &Notify) -> Result<()> {
-    has_begun.notified().await;
+async fn kill_during_transfer(
+    cluster: &mut TestCluster,
+    node: u16,
+    started: &Notify,
+) -> Result<()> {
+    started.notified().await;
     cluster.kill(node).await?;
     cluster.restart(node).await
 }
 
 /// The answer to a request: status, headers in lower case, and body.
-type Answer = (u16, BTreeMap<String, String>, Vec<u8>);
+type HttpResponse = (u16, BTreeMap<String, String>, Vec<u8>);
 
 /// A request to the first node's port for browsers.
-pub(crate) async fn ask_at(
+pub(crate) async fn web_request(
     cluster: &TestCluster,
-    by: Option<&Credentials>,
+    device: Option<&Credentials>,
     head: &str,
     body: &[u8],
-) -> Result<Answer> {
-    ask(&address(cluster), by, head, body).await
+) -> Result<HttpResponse> {
+    http_request(&web_address(cluster), device, head, body).await
 }
 
-fn address(cluster: &TestCluster) -> String {
+fn web_address(cluster: &TestCluster) -> String {
     let url = cluster.local.node(1).web_url();
     let address = url.trim_start_matches("http://").trim_end_matches('/');
     address.to_owned()
 }
 
-async fn ask(address: &str, by: Option<&Credentials>, head: &str, body: &[u8]) -> Result<Answer> {
-    let stream = request(address, by, head, body).await?;
-    answer(stream).await.with_context(|| head.to_owned())
+async fn http_request(
+    address: &str,
+    device: Option<&Credentials>,
+    head: &str,
+    body: &[u8],
+) -> Result<HttpResponse> {
+    let stream = send_request(address, device, head, body).await?;
+    read_response(stream).await.with_context(|| head.to_owned())
 }
 
 /// Sends a request, or only the begin of its body.
-async fn request(
+async fn send_request(
     address: &str,
-    by: Option<&Credentials>,
+    device: Option<&Credentials>,
     head: &str,
     body: &[u8],
 ) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(address).await?;
-    let login = by.map_or_else(String::new, |by| {
-        let pair = format!("{}/{}:{}", by.user, by.device, STANDARD.encode(&by.key));
+    let login = device.map_or_else(String::new, |device| {
+        let pair = format!(
+            "{}/{}:{}",
+            device.user,
+            device.device,
+            STANDARD.encode(&device.key)
+        );
         format!("Authorization: Basic {}\r\n", STANDARD.encode(pair))
     });
     let length = if head.contains("Content-Length") {
@@ -185,10 +209,10 @@ async fn request(
     Ok(stream)
 }
 
-async fn answer(mut stream: TcpStream) -> Result<Answer> {
+async fn read_response(mut stream: TcpStream) -> Result<HttpResponse> {
     let mut response = Vec::new();
-    within(LIMIT, "an answer", stream.read_to_end(&mut response)).await??;
-    let end = response.windows(4).position(|four| four == b"\r\n\r\n");
+    with_timeout(STEP_TIMEOUT, "an answer", stream.read_to_end(&mut response)).await??;
+    let end = response.windows(4).position(|window| window == b"\r\n\r\n");
     let end = end.context("no answer")?;
     let text = String::from_utf8_lossy(&response[..end]).into_owned();
     let status = text
@@ -209,46 +233,47 @@ async fn answer(mut stream: TcpStream) -> Result<Answer> {
 
 /// Goal: wrong requests get the right status and leave nothing behind, and any client of tus.io can upload.
 #[tokio::test]
-async fn hostile_uploads_are_rejected() -> Result<()> {
-    const STREAM: &str = "Content-Type: application/offset+octet-stream";
-    let (cluster, _) = stage().await?;
+async fn rejects_hostile_uploads() -> Result<()> {
+    const CONTENT_TYPE: &str = "Content-Type: application/offset+octet-stream";
+    let (cluster, _) = start_with_users().await?;
     let ann = cluster.add_device(CAROL, "phone").await?;
-    let by = Some(&ann);
-    for (head, by, expected) in [
+    let device = Some(&ann);
+    for (head, device, expected) in [
         ("POST /media HTTP/1.1\r\nUpload-Length: 5", None, 401),
-        ("POST /media HTTP/1.1", by, 400),
-        ("POST /media HTTP/1.1\r\nUpload-Length: 0", by, 400),
+        ("POST /media HTTP/1.1", device, 400),
+        ("POST /media HTTP/1.1\r\nUpload-Length: 0", device, 400),
         (
             "POST /media HTTP/1.1\r\nUpload-Length: 99999999999999",
-            by,
+            device,
             413,
         ),
         (
             "POST /media HTTP/1.1\r\nUpload-Length: 5\r\nUpload-Metadata: sha256 YQ==",
-            by,
+            device,
             400,
         ),
         (
             "GET /media/%2B15550003/..%2F..%2Fidentity HTTP/1.1",
-            by,
+            device,
             404,
         ),
         (
             "GET /media/%2B15550003/00000000000000000000000000000000 HTTP/1.1",
-            by,
+            device,
             404,
         ),
     ] {
-        let (status, _, _) = ask_at(&cluster, by, head, b"").await?;
+        let (status, _, _) = web_request(&cluster, device, head, b"").await?;
         ensure!(status == expected, "{head}: {status}");
     }
-    let begin =
+    let create =
         "POST /media HTTP/1.1\r\nUpload-Length: 5\r\nUpload-Metadata: filetype dGV4dC9odG1s";
-    let (status, headers, _) = ask_at(&cluster, by, begin, b"").await?;
-    let place = headers.get("location").context("no place")?.clone();
+    let (status, headers, _) = web_request(&cluster, device, create, b"").await?;
+    let location = headers.get("location").context("no place")?.clone();
     ensure!(status == 201, "{status}");
-    let patch =
-        |offset: u64| format!("PATCH {place} HTTP/1.1\r\n{STREAM}\r\nUpload-Offset: {offset}");
+    let patch = |offset: u64| {
+        format!("PATCH {location} HTTP/1.1\r\n{CONTENT_TYPE}\r\nUpload-Offset: {offset}")
+    };
     for (offset, body, expected) in [
         (3, &b"lo"[..], 409),
         (0, b"far too many", 413),
@@ -257,43 +282,57 @@ async fn hostile_uploads_are_rejected() -> Result<()> {
         (3, b"lo", 204),
         (5, b"", 403),
     ] {
-        let (status, _, _) = ask_at(&cluster, by, &patch(offset), body).await?;
+        let (status, _, _) = web_request(&cluster, device, &patch(offset), body).await?;
         ensure!(status == expected, "{offset} {body:?}: {status}");
     }
     // A client that has announced more than it sends.
-    let cut = format!("GET {place} HTTP/1.1\r\nRange: bytes=1-3");
-    let (status, headers, body) = ask_at(&cluster, by, &cut, b"").await?;
+    let range = format!("GET {location} HTTP/1.1\r\nRange: bytes=1-3");
+    let (status, headers, body) = web_request(&cluster, device, &range, b"").await?;
     ensure!((status, &body[..]) == (206, b"ell"), "{status} {body:?}");
     ensure!(
         headers
             .get("content-disposition")
             .is_some_and(|it| it == "attachment")
     );
-    let (status, _, _) = ask_at(&cluster, by, &format!("DELETE {place} HTTP/1.1"), b"").await?;
+    let (status, _, _) = web_request(
+        &cluster,
+        device,
+        &format!("DELETE {location} HTTP/1.1"),
+        b"",
+    )
+    .await?;
     ensure!(status == 204, "{status}");
-    let (status, _, _) = ask_at(&cluster, by, &format!("GET {place} HTTP/1.1"), b"").await?;
+    let (status, _, _) =
+        web_request(&cluster, device, &format!("GET {location} HTTP/1.1"), b"").await?;
     ensure!(status == 404, "{status}");
     // An upload that continues after its file was deleted leaves no bytes, because they would count for no user.
     let announce = "POST /media HTTP/1.1\r\nUpload-Length: 3000000";
-    let (_, headers, _) = ask_at(&cluster, by, announce, b"").await?;
-    let place = headers.get("location").context("no place")?;
+    let (_, headers, _) = web_request(&cluster, device, announce, b"").await?;
+    let location = headers.get("location").context("no place")?;
     let patch = format!(
-        "PATCH {place} HTTP/1.1\r\n{STREAM}\r\nUpload-Offset: 0\r\nContent-Length: 3000000"
+        "PATCH {location} HTTP/1.1\r\n{CONTENT_TYPE}\r\nUpload-Offset: 0\r\nContent-Length: 3000000"
     );
-    let mut upload = request(&address(&cluster), by, &patch, &[1; 300_000]).await?;
-    until(LIMIT, "two parts of it", async || {
-        let (_, headers, _) = ask_at(&cluster, by, &format!("HEAD {place} HTTP/1.1"), b"").await?;
+    let mut upload = send_request(&web_address(&cluster), device, &patch, &[1; 300_000]).await?;
+    poll_until(STEP_TIMEOUT, "two parts of it", async || {
+        let (_, headers, _) =
+            web_request(&cluster, device, &format!("HEAD {location} HTTP/1.1"), b"").await?;
         let stored = headers.get("upload-offset");
         Ok(stored.filter(|stored| *stored == "262144").map(drop))
     })
     .await?;
-    let (status, _, _) = ask_at(&cluster, by, &format!("DELETE {place} HTTP/1.1"), b"").await?;
+    let (status, _, _) = web_request(
+        &cluster,
+        device,
+        &format!("DELETE {location} HTTP/1.1"),
+        b"",
+    )
+    .await?;
     ensure!(status == 204, "{status}");
     // The node may answer, and close the connection, before it has everything.
     let _ = upload.write_all(&[1; 2_700_000]).await;
     drop(upload);
-    until(LIMIT, "an empty disk", async || {
-        Ok((copies(&cluster, &[1])? == 0).then_some(()))
+    poll_until(STEP_TIMEOUT, "an empty disk", async || {
+        Ok((count_copies(&cluster, &[1])? == 0).then_some(()))
     })
     .await?;
 
@@ -305,8 +344,12 @@ async fn hostile_uploads_are_rejected() -> Result<()> {
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     let account = accounts.login(&ann)?;
     let read = account.download(CAROL, &forged, cluster.directory(), |_, _| ());
-    ensure!(within(LIMIT, "a rejection", read).await?.is_err());
-    cluster.pass().await
+    ensure!(
+        with_timeout(STEP_TIMEOUT, "a rejection", read)
+            .await?
+            .is_err()
+    );
+    cluster.finish().await
 }
 
 /// Goal: apps that know only XMPP exchange pictures with native clients. Method: a slot for an upload, and a file of a native client,
@@ -322,24 +365,24 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
     let app = Account::add(&accounts, &bob).await?;
     let mut app = XmppClient::log_in(cluster.local.node(1).xmpp_address(), &app).await?;
     app.bind().await?;
-    app.say("<presence/>").await?;
+    app.send_raw("<presence/>").await?;
     let path = |url: &str| url.splitn(4, '/').nth(3).map(|path| format!("/{path}"));
 
-    let disco = |to: &str, what: &str| {
+    let disco = |to: &str, kind: &str| {
         format!(
-            "<iq type='get' id='{what}' to='{to}'><query xmlns='http://jabber.org/protocol/disco#{what}'/></iq>"
+            "<iq type='get' id='{kind}' to='{to}'><query xmlns='http://jabber.org/protocol/disco#{kind}'/></iq>"
         )
     };
-    app.say(&disco("localhost", "items")).await?;
-    app.until("jid='upload.localhost'").await?;
-    app.say(&disco("upload.localhost", "info")).await?;
-    let service = app.until("max-file-size").await?;
+    app.send_raw(&disco("localhost", "items")).await?;
+    app.read_until("jid='upload.localhost'").await?;
+    app.send_raw(&disco("upload.localhost", "info")).await?;
+    let service = app.read_until("max-file-size").await?;
     ensure!(service.contains("category='store'"), "{service}");
 
-    let ask = "<iq type='get' id='slot' to='upload.localhost'><request xmlns='urn:xmpp:http:upload:0' \
+    let slot_request = "<iq type='get' id='slot' to='upload.localhost'><request xmlns='urn:xmpp:http:upload:0' \
                filename='caf&#xe9; 1.png' size='5' content-type='image/png'/></iq>";
-    app.say(ask).await?;
-    let slot = app.until("</slot>").await?;
+    app.send_raw(slot_request).await?;
+    let slot = app.read_until("</slot>").await?;
     let urls: Vec<&str> = slot
         .split('\'')
         .filter(|text| text.starts_with("http"))
@@ -357,11 +400,11 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
         (format!("PUT {put} HTTP/1.1"), b"hello", 201),
         (format!("PUT {put} HTTP/1.1"), b"HELLO", 403),
     ] {
-        let (status, _, _) = ask_at(&cluster, None, &head, body).await?;
+        let (status, _, _) = web_request(&cluster, None, &head, body).await?;
         ensure!(status == expected, "{head}: {status}");
     }
     let (status, headers, body) =
-        ask_at(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
+        web_request(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
     ensure!((status, &body[..]) == (200, b"hello"), "{status} {body:?}");
     ensure!(
         headers
@@ -369,45 +412,51 @@ async fn xmpp_clients_exchange_files() -> Result<()> {
             .is_some_and(|it| it == "image/png")
     );
 
-    let picture = cluster.directory().join("beach.jpg");
-    fs::write(&picture, b"a beach")?;
-    let mut file = accounts
-        .login(&ann)?
-        .upload(&picture, BOB, |_, _| ())
-        .await?;
+    let image = cluster.directory().join("beach.jpg");
+    fs::write(&image, b"a beach")?;
+    let mut file = accounts.login(&ann)?.upload(&image, BOB, |_, _| ()).await?;
     file.caption = String::new();
-    let client = Client::connect(cluster.anywhere(&ann).attach(AttachOptions::default()))?;
+    let client = Client::connect(
+        cluster
+            .client_options(&ann)
+            .attach(AttachOptions::default()),
+    )?;
     let mut entries = client.entries();
     let options = SendOptions::default().kind(Kind::File);
     let sending = client.send(BOB, file.encode_to_vec(), options);
-    within(LIMIT, "the first tick", sending).await??.await?;
-    let came = app.until("</url>").await?;
-    let url = came.split(['<', '>']).find(|text| text.starts_with("http"));
+    with_timeout(STEP_TIMEOUT, "the first tick", sending)
+        .await??
+        .await?;
+    let received = app.read_until("</url>").await?;
+    let url = received
+        .split(['<', '>'])
+        .find(|text| text.starts_with("http"));
     let url = url.and_then(path).context("no link")?;
-    let (status, _, body) = ask_at(&cluster, None, &format!("GET {url} HTTP/1.1"), b"").await?;
+    let (status, _, body) =
+        web_request(&cluster, None, &format!("GET {url} HTTP/1.1"), b"").await?;
     ensure!(
         (status, &body[..]) == (200, b"a beach"),
         "{status} {body:?}"
     );
 
     // Ann's client saves the app's file. The app may have only the link, and still shows it.
-    app.say(&format!(
+    app.send_raw(&format!(
         "<message type='chat' to='{ANN}@localhost'><body>{link}</body>\
          <x xmlns='jabber:x:oob'><url>{link}</url></x></message>"
     ))
     .await?;
-    let incoming = within(LIMIT, "a message with a link", entries.next()).await?;
+    let incoming = with_timeout(STEP_TIMEOUT, "a message with a link", entries.next()).await?;
     let Some(Incoming::Delivery(delivery)) = incoming else {
         anyhow::bail!("not a message: {incoming:?}");
     };
-    let file = file_of(&delivery.envelope).context("no file")?;
+    let file = message_file(&delivery.envelope).context("no file")?;
     let account = accounts.login(&ann)?;
     let saved = account.download(BOB, &file, cluster.directory(), |_, _| ());
-    ensure!(fs::read(within(LIMIT, "a download", saved).await??)? == b"hello");
-    let (status, _, _) = ask_at(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
+    ensure!(fs::read(with_timeout(STEP_TIMEOUT, "a download", saved).await??)? == b"hello");
+    let (status, _, _) = web_request(&cluster, None, &format!("GET {get} HTTP/1.1"), b"").await?;
     ensure!(status == 200, "the app's picture is gone: {status}");
     client.close().await;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// An S3 server on this machine, with a bucket.
@@ -433,8 +482,8 @@ impl Bucket {
             address: format!("127.0.0.1:{port}"),
         };
         let create = format!("PUT /{} HTTP/1.1", Self::NAME);
-        until(LIMIT, "an S3 server", async || {
-            let created = ask(&bucket.address, None, &create, b"").await;
+        poll_until(STEP_TIMEOUT, "an S3 server", async || {
+            let created = http_request(&bucket.address, None, &create, b"").await;
             Ok(created
                 .is_ok_and(|(status, ..)| status == 200)
                 .then_some(()))
@@ -458,7 +507,7 @@ impl Bucket {
     }
 
     /// Gives these variables to all nodes.
-    pub(crate) fn open_to(&self, cluster: &mut TestCluster) {
+    pub(crate) fn configure(&self, cluster: &mut TestCluster) {
         for k in 1..=cluster.local.nodes().len() as u16 {
             let variables = self
                 .env()
@@ -474,15 +523,15 @@ impl Bucket {
     }
 
     /// The number of files in the bucket.
-    pub(crate) async fn files(&self) -> Result<usize> {
+    pub(crate) async fn file_count(&self) -> Result<usize> {
         let list = format!("GET /{}?list-type=2&prefix=roost/ HTTP/1.1", Self::NAME);
-        let (status, _, listed) = ask(&self.address, None, &list, b"").await?;
+        let (status, _, listing) = http_request(&self.address, None, &list, b"").await?;
         ensure!(
             status == 200,
             "the bucket does not list its files: {status}"
         );
-        let listed = String::from_utf8_lossy(&listed);
-        Ok(listed.matches("<Key>").count() - listed.matches("/heartbeat</Key>").count())
+        let listing = String::from_utf8_lossy(&listing);
+        Ok(listing.matches("<Key>").count() - listing.matches("/heartbeat</Key>").count())
     }
 
     /// Deletes the heartbeat of a cluster, as if it had stopped long ago.
@@ -492,15 +541,19 @@ impl Bucket {
              Authorization: AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request",
             Self::NAME
         );
-        let (status, ..) = ask(&self.address, None, &delete, b"").await?;
+        let (status, ..) = http_request(&self.address, None, &delete, b"").await?;
         ensure!(status == 204, "the heartbeat was not deleted: {status}");
         Ok(())
     }
 
     /// Pauses the server's process, or lets it continue.
-    fn set_up(&self, is_up: bool) -> Result<()> {
+    fn set_running(&self, is_running: bool) -> Result<()> {
         let pid = self.server.id().and_then(|pid| Pid::from_raw(pid as i32));
-        let signal = if is_up { Signal::CONT } else { Signal::STOP };
+        let signal = if is_running {
+            Signal::CONT
+        } else {
+            Signal::STOP
+        };
         Ok(kill_process(pid.context("the server has ended")?, signal)?)
     }
 }
@@ -509,13 +562,13 @@ impl Bucket {
 /// has get 503. Method: Ann uploads a file while the bucket is down, and Bob reads it. When the bucket is up, the file moves there, leaves
 /// the disks, and is read from there. It is deleted there when Bob has saved it.
 #[tokio::test]
-async fn a_bucket_takes_the_files() -> Result<()> {
+async fn files_are_tiered_to_a_bucket() -> Result<()> {
     const BYTES: usize = 9 << 20;
     let bucket = Bucket::start().await?;
     // Files move every second, and leave the disks after ten.
-    let settings = "[storage]\nreclaim_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
+    let settings = "[storage]\npurge_deadline_ms = 60000\n[media]\nbucket = 's3://pictures/roost'";
     let mut cluster = TestCluster::prepare(Setup::nodes(3).toml(settings), |config| config)?;
-    bucket.open_to(&mut cluster);
+    bucket.configure(&mut cluster);
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
     let (ann, bob) = (
@@ -523,37 +576,45 @@ async fn a_bucket_takes_the_files() -> Result<()> {
         cluster.add_device(BOB, "phone").await?,
     );
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let film = cluster.directory().join("film.mp4");
-    fs::write(&film, content(BYTES))?;
+    let video = cluster.directory().join("film.mp4");
+    fs::write(&video, file_content(BYTES))?;
 
-    bucket.set_up(false)?;
+    bucket.set_running(false)?;
     let ann = accounts.login(&ann)?;
-    let file = within(LIMIT, "an upload", ann.upload(&film, BOB, |_, _| ())).await??;
+    let file = with_timeout(
+        STEP_TIMEOUT,
+        "an upload",
+        ann.upload(&video, BOB, |_, _| ()),
+    )
+    .await??;
     let get = format!("GET /media/{ANN}/{} HTTP/1.1", file.id);
-    let is_there = async || {
-        let (status, _, body) = ask_at(&cluster, Some(&bob), &get, b"").await?;
-        anyhow::Ok(status == 200 && body == content(BYTES))
+    let is_readable = async || {
+        let (status, _, body) = web_request(&cluster, Some(&bob), &get, b"").await?;
+        anyhow::Ok(status == 200 && body == file_content(BYTES))
     };
-    ensure!(is_there().await?, "the file is not there");
-    bucket.set_up(true)?;
-    until(LIMIT, "the file is only in the bucket", async || {
-        let is_moved = bucket.files().await? == 1 && copies(&cluster, &[1, 2, 3])? == 0;
+    ensure!(is_readable().await?, "the file is not there");
+    bucket.set_running(true)?;
+    poll_until(STEP_TIMEOUT, "the file is only in the bucket", async || {
+        let is_moved = bucket.file_count().await? == 1 && count_copies(&cluster, &[1, 2, 3])? == 0;
         Ok(is_moved.then_some(()))
     })
     .await?;
-    ensure!(is_there().await?, "the bucket does not give the file");
+    ensure!(is_readable().await?, "the bucket does not give the file");
 
-    bucket.set_up(false)?;
-    let (status, _, _) = ask_at(&cluster, Some(&bob), &get, b"").await?;
+    bucket.set_running(false)?;
+    let (status, _, _) = web_request(&cluster, Some(&bob), &get, b"").await?;
     ensure!(status == 503, "{status} while the bucket is down");
-    bucket.set_up(true)?;
+    bucket.set_running(true)?;
     let bob = accounts.login(&bob)?;
     let saving = bob.download(ANN, &file, cluster.directory(), |_, _| ());
-    let saved = within(LIMIT, "a download", saving).await??;
-    ensure!(fs::read(saved)? == content(BYTES), "the file has changed");
-    until(LIMIT, "an empty bucket", async || {
-        Ok((bucket.files().await? == 0).then_some(()))
+    let saved = with_timeout(STEP_TIMEOUT, "a download", saving).await??;
+    ensure!(
+        fs::read(saved)? == file_content(BYTES),
+        "the file has changed"
+    );
+    poll_until(STEP_TIMEOUT, "an empty bucket", async || {
+        Ok((bucket.file_count().await? == 0).then_some(()))
     })
     .await?;
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -5,34 +5,39 @@ use std::fs;
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{AttachOptions, Client, Incoming};
 use serde_json::Value;
 
-use crate::dev::{dev, nodes_are_gone, start};
-use crate::media::{PHOTOS, copies};
-use crate::{ANN, BOB, LIMIT};
+use crate::dev::{dev_command, start, wait_for_nodes_to_exit};
+use crate::media::{PHOTOS, count_copies};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// The nodes as `roost node list --json` shows them.
-async fn nodes(cli: &Cli) -> Result<Vec<Value>> {
-    let listed = cli.run(&["node", "list", "--json"]).await?;
-    listed.expect(cli::OK)?.json()
+async fn list_nodes(cli: &Cli) -> Result<Vec<Value>> {
+    let output = cli.run(&["node", "list", "--json"]).await?;
+    output.expect(cli::OK)?.json()
 }
 
 /// Waits until these nodes, and no others, are ready, and each shard has three replicas.
-async fn wait_for(cli: &Cli, names: &[&str], shards: u64) -> Result<()> {
-    until(LIMIT, &format!("replicas on {names:?}"), async || {
-        let nodes = nodes(cli).await?;
-        let mut named: Vec<&str> = nodes
-            .iter()
-            .filter_map(|node| node["name"].as_str())
-            .collect();
-        named.sort_unstable();
-        let replicas = nodes.iter().filter_map(|node| node["replicas"].as_u64());
-        let is_calm = |node: &Value| node["ready"] == true && node["arriving"] == 0;
-        let settled = nodes.iter().all(is_calm) && replicas.sum::<u64>() == 3 * (shards + 1);
-        Ok((named == names && settled).then_some(()))
-    })
+async fn wait_for_members(cli: &Cli, names: &[&str], shards: u64) -> Result<()> {
+    poll_until(
+        STEP_TIMEOUT,
+        &format!("replicas on {names:?}"),
+        async || {
+            let nodes = list_nodes(cli).await?;
+            let mut actual: Vec<&str> = nodes
+                .iter()
+                .filter_map(|node| node["name"].as_str())
+                .collect();
+            actual.sort_unstable();
+            let replicas = nodes.iter().filter_map(|node| node["replicas"].as_u64());
+            let is_stable = |node: &Value| node["ready"] == true && node["arriving"] == 0;
+            let has_converged =
+                nodes.iter().all(is_stable) && replicas.sum::<u64>() == 3 * (shards + 1);
+            Ok((actual == names && has_converged).then_some(()))
+        },
+    )
     .await
 }
 
@@ -45,8 +50,8 @@ async fn send(cli: &Cli, text: &str) -> Result<()> {
 async fn expect_messages(cli: &Cli, texts: &[&str]) -> Result<()> {
     let count = texts.len().to_string();
     let listen = ["listen", "--as", BOB, "--count", &count, "--json"];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
-    let bodies: Vec<&str> = came
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let bodies: Vec<&str> = received
         .iter()
         .filter_map(|entry| entry["body"].as_str())
         .collect();
@@ -58,7 +63,7 @@ async fn expect_messages(cli: &Cli, texts: &[&str]) -> Result<()> {
 /// then `roost dev --nodes 3` on the same data. Each shard gets three replicas. No node can be removed then, and the rejection
 /// says why. The first node's directory is deleted, and the other two still have the message.
 #[tokio::test]
-async fn one_node_becomes_three() -> Result<()> {
+async fn single_node_cluster_grows_to_three() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let data_dir = directory.path().join("dev");
     let base_port = roost_local::free_base_port(3)?;
@@ -67,7 +72,7 @@ async fn one_node_becomes_three() -> Result<()> {
         ports.map(|port| format!("127.0.0.1:{port}")).collect()
     };
     let token = data_dir.join("admin.token");
-    let cli = Cli::at(
+    let cli = Cli::from_servers(
         &urls(base_port),
         &urls(base_port + 250),
         directory.path(),
@@ -80,10 +85,10 @@ async fn one_node_becomes_three() -> Result<()> {
     }
     send(&cli, "to one node").await?;
     running.kill().await?;
-    nodes_are_gone(base_port).await?;
+    wait_for_nodes_to_exit(base_port).await?;
 
     let mut running = start(&data_dir, base_port, &["--nodes", "3"]).await?;
-    wait_for(&cli, &["node-1", "node-2", "node-3"], 4).await?;
+    wait_for_members(&cli, &["node-1", "node-2", "node-3"], 4).await?;
     let rejected = cli.run(&["node", "remove", "node-2"]).await?;
     let rejected = rejected.expect(cli::REJECTED)?;
     ensure!(
@@ -93,25 +98,25 @@ async fn one_node_becomes_three() -> Result<()> {
     );
     // SIGKILL of `roost dev` also ends its nodes.
     running.kill().await?;
-    nodes_are_gone(base_port).await?;
+    wait_for_nodes_to_exit(base_port).await?;
 
     // The first node's disk is lost. It starts again with an empty one, and waits to take its own place.
     fs::remove_dir_all(data_dir.join("node-1"))?;
-    let running = dev(&data_dir, base_port, &[])?.spawn()?;
+    let running = dev_command(&data_dir, base_port, &[])?.spawn()?;
     expect_messages(&cli, &["to one node"]).await?;
     drop(running);
-    nodes_are_gone(base_port).await
+    wait_for_nodes_to_exit(base_port).await
 }
 
 /// Goal: nodes join and leave while a user is away, and nothing is lost. Method: three nodes; a message and a photograph; a fourth
 /// node joins and gets replicas; node 1, which founded the cluster, is removed. It has left only when the other three have the
 /// photograph. Its process is killed, and the messages arrive. The removed node's old disk is rejected.
 #[tokio::test]
-async fn a_node_joins_and_another_leaves() -> Result<()> {
+async fn nodes_join_and_leave_without_data_loss() -> Result<()> {
     // Nodes look every second where files belong, not every minute.
-    let setup = Setup::nodes(4).shards(4).alone();
-    let setup = setup.toml("[storage]\nreclaim_ms = 60000");
-    let mut cluster = TestCluster::prepare(setup, |config| config.founders(3))?;
+    let setup = Setup::nodes(4).shards(4).exclusive();
+    let setup = setup.toml("[storage]\npurge_deadline_ms = 60000");
+    let mut cluster = TestCluster::prepare(setup, |config| config.bootstrap_nodes(3))?;
     for k in 1..=3 {
         cluster.local.node_mut(k).start()?;
     }
@@ -129,31 +134,31 @@ async fn a_node_joins_and_another_leaves() -> Result<()> {
     cli.run(&send_photo).await?.expect(cli::OK)?;
     cluster.local.node_mut(4).start()?;
     cluster.local.node_mut(4).wait_ready().await?;
-    wait_for(&cli, &["node-1", "node-2", "node-3", "node-4"], 4).await?;
+    wait_for_members(&cli, &["node-1", "node-2", "node-3", "node-4"], 4).await?;
 
     let removed = cli
         .run(&["node", "remove", "node-1"])
         .await?
         .expect(cli::OK)?;
     ensure!(removed.stdout.contains("has left"), "{}", removed.stdout);
-    let copies = copies(&cluster, &[2, 3, 4])?;
+    let copies = count_copies(&cluster, &[2, 3, 4])?;
     ensure!(copies == 3, "{copies} copies of the photograph");
-    until(LIMIT, "the removed node says so", async || {
+    poll_until(STEP_TIMEOUT, "the removed node says so", async || {
         let response = cluster.local.node(1).get("/readyz").await?;
         Ok(response.body.contains("has left the cluster").then_some(()))
     })
     .await?;
     cluster.kill(1).await?;
-    wait_for(&cli, &["node-2", "node-3", "node-4"], 4).await?;
+    wait_for_members(&cli, &["node-2", "node-3", "node-4"], 4).await?;
     send(&cli, "to the others").await?;
     let texts = ["to three nodes", "coffee.jpg (48 kB)", "to the others"];
     expect_messages(&cli, &texts).await?;
 
     cluster.local.node_mut(1).start()?;
-    let ended = cluster.local.node_mut(1).wait_ready().await.err();
-    let ended = ended.context("the removed node is ready")?.to_string();
-    ensure!(ended.contains("has left its cluster"), "{ended}");
-    cluster.pass().await
+    let error = cluster.local.node_mut(1).wait_ready().await.err();
+    let error = error.context("the removed node is ready")?.to_string();
+    ensure!(error.contains("has left its cluster"), "{error}");
+    cluster.finish().await
 }
 
 /// The texts of the messages that a phone receives, up to this one.
@@ -169,7 +174,7 @@ async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
         }
         Ok(texts)
     };
-    within(LIMIT, last, receive).await?
+    with_timeout(STEP_TIMEOUT, last, receive).await?
 }
 
 /// Goal: after the loss of most disks the cluster continues with what is left, but only if an administrator says so, and nothing that is
@@ -177,15 +182,19 @@ async fn receive(phone: &Client, last: &str) -> Result<Vec<String>> {
 /// lose their disks. Recovery is rejected until the lost nodes are named, and rejected if a named node runs. The phone gets the message
 /// that has waited, both get all new ones, and the lost disks stay out.
 #[tokio::test]
-async fn a_majority_is_lost_and_given_up() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).shards(2).alone()).await?;
+async fn recovers_from_losing_a_majority() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(3).shards(2).exclusive()).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
     for user in [ANN, BOB] {
         let add = ["account", "add", user, "--device", "phone"];
         cli.run(&add).await?.expect(cli::OK)?;
     }
     let tablet = cluster.add_device(BOB, "tablet").await?;
-    let tablet = Client::connect(cluster.anywhere(&tablet).attach(AttachOptions::default()))?;
+    let tablet = Client::connect(
+        cluster
+            .client_options(&tablet)
+            .attach(AttachOptions::default()),
+    )?;
     send(&cli, "still here").await?;
     receive(&tablet, "still here").await?;
     let recover = async |shard: &str, options: &[&str]| {
@@ -193,12 +202,12 @@ async fn a_majority_is_lost_and_given_up() -> Result<()> {
         cli.run(&[&recover[..], options].concat()).await
     };
     let lost = ["--lost", "node-2,node-3"];
-    for (shard, lost, why) in [
+    for (shard, lost, reason) in [
         ("0", &[][..], "needs no recovery"),
         ("meta", &lost[..], "node-2 answers"),
     ] {
         let rejected = recover(shard, lost).await?.expect(cli::REJECTED)?;
-        ensure!(rejected.stderr.contains(why), "{}", rejected.stderr);
+        ensure!(rejected.stderr.contains(reason), "{}", rejected.stderr);
     }
     cluster.kill(1).await?;
     send(&cli, "only on lost disks").await?;
@@ -207,13 +216,13 @@ async fn a_majority_is_lost_and_given_up() -> Result<()> {
     cluster.kill(3).await?;
     cluster.local.node_mut(1).start()?;
 
-    let told = until(LIMIT, "node 1 answers", async || {
-        let told = recover("all", &[&lost[..], &["--dry-run"]].concat()).await?;
-        Ok((told.code == cli::OK).then_some(told.stdout))
+    let report = poll_until(STEP_TIMEOUT, "node 1 answers", async || {
+        let report = recover("all", &[&lost[..], &["--dry-run"]].concat()).await?;
+        Ok((report.code == cli::OK).then_some(report.stdout))
     })
     .await?;
-    let loses = told.matches("loses what was accepted after").count();
-    ensure!(loses == 3, "{told}");
+    let loss_warnings = report.matches("loses what was accepted after").count();
+    ensure!(loss_warnings == 3, "{report}");
     for shard in ["0", "meta"] {
         let rejected = recover(shard, &[]).await?.expect(cli::REJECTED)?;
         ensure!(rejected.stderr.contains("--lost"), "{}", rejected.stderr);
@@ -227,23 +236,23 @@ async fn a_majority_is_lost_and_given_up() -> Result<()> {
     ensure!(received == new, "{received:?}");
     expect_messages(&cli, &["still here", "one", "two", "three"]).await?;
     let status = cli.run(&["status"]).await?.expect(cli::OK)?;
-    let told = status.stdout.matches("was recovered from node-1").count();
-    ensure!(told == 3, "{}", status.stdout);
+    let report = status.stdout.matches("was recovered from node-1").count();
+    ensure!(report == 3, "{}", status.stdout);
 
     cluster.local.node_mut(2).start()?;
-    let ended = cluster.local.node_mut(2).wait_ready().await.err();
-    let ended = ended.context("the lost node is ready")?.to_string();
-    ensure!(ended.contains("has left its cluster"), "{ended}");
-    cluster.pass().await
+    let error = cluster.local.node_mut(2).wait_ready().await.err();
+    let error = error.context("the lost node is ready")?.to_string();
+    ensure!(error.contains("has left its cluster"), "{error}");
+    cluster.finish().await
 }
 
 /// Goal: if most nodes run again without their stores, `shard recover` says what to do, and that
 /// advice works.
 #[tokio::test]
-async fn running_nodes_without_their_stores_are_no_majority() -> Result<()> {
+async fn running_nodes_without_stores_do_not_form_a_quorum() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
-    let cli = cli.admin_through(cluster.local.node(1).admin_url());
+    let cli = cli.with_admin_server(cluster.local.node(1).admin_url());
     cluster.add_device(ANN, "phone").await?;
     for k in [2, 3] {
         cluster.kill(k).await?;
@@ -255,7 +264,7 @@ async fn running_nodes_without_their_stores_are_no_majority() -> Result<()> {
     }
     let recover = ["shard", "recover", "all", "--accept-data-loss"];
     let advice = "stop these nodes, and repeat the command with --lost node-2,node-3";
-    until(LIMIT, advice, async || {
+    poll_until(STEP_TIMEOUT, advice, async || {
         let output = cli.run(&recover).await?;
         let text = output.stdout + &output.stderr;
         ensure!(!text.contains("needs no recovery"), "{text}");
@@ -267,10 +276,10 @@ async fn running_nodes_without_their_stores_are_no_majority() -> Result<()> {
         cluster.kill(k).await?;
     }
     let recover = [&recover[..], &["--lost", "node-2,node-3"]].concat();
-    until(LIMIT, "a recovery", async || {
+    poll_until(STEP_TIMEOUT, "a recovery", async || {
         Ok((cli.run(&recover).await?.code == cli::OK).then_some(()))
     })
     .await?;
     cluster.add_device(BOB, "phone").await?;
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -12,9 +12,9 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message as _;
-use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::sms_inbox::Phones;
-use roost_chaos_tests::test_cluster::{Certificate, Setup, TestCluster, until, within};
+use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
+use roost_chaos_tests::sms_inbox::SmsInbox;
+use roost_chaos_tests::test_cluster::{Certificate, Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient};
 use roost_client::{Accounts, Credentials, Options, Trust};
 use roost_proto::accounts::RequestPinRequest;
@@ -26,8 +26,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::process::{Child, Command};
 use tokio_rustls::TlsConnector;
 
-use crate::examples::project;
-use crate::{ANN, BOB, LIMIT};
+use crate::examples::project_root;
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const PUBLIC_URL: &str = "https://example.com/chat";
 
@@ -41,16 +41,16 @@ const PIN_REQUESTS: [([u8; 4], bool); 3] = [
 /// Goal: `deploy/nginx.conf` carries every protocol that it lists, with the clients' addresses.
 #[tokio::test]
 async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
-    let site = Site::start("nginx.conf", Setup::nodes(1)).await?;
-    let directory = site.cluster.directory().display();
+    let deployment = Deployment::start("nginx.conf", Setup::nodes(1)).await?;
+    let directory = deployment.cluster.directory().display();
     // Without these, nginx creates its temporary directories where only root may write.
-    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-    let temporary = temporary.map(|kind| format!("{kind}_temp_path {directory}/{kind};"));
-    let config = site.config(&[
+    let temp_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    let temp_paths = temp_paths.map(|kind| format!("{kind}_temp_path {directory}/{kind};"));
+    let config = deployment.write_config(&[
         ("/etc/roost/tls", &directory.to_string()),
         ("/run", &directory.to_string()),
         ("/var/log/nginx/error.log", "stderr"),
-        ("\nhttp {", &format!("\nhttp {{ {}", temporary.concat())),
+        ("\nhttp {", &format!("\nhttp {{ {}", temp_paths.concat())),
     ])?;
     let mut nginx = Command::new("/usr/sbin/nginx");
     nginx.args([
@@ -60,69 +60,74 @@ async fn nginx_terminates_tls_and_reports_client_addresses() -> Result<()> {
         "daemon off; master_process off;",
         "-c",
     ]);
-    let _nginx = site.spawn(nginx.arg(config)).await?;
-    site.check_all_protocols().await?;
-    site.cluster.pass().await
+    let _nginx = deployment.spawn(nginx.arg(config)).await?;
+    deployment.check_all_protocols().await?;
+    deployment.cluster.finish().await
 }
 
 /// Goal: the same for `deploy/haproxy.cfg`. The canary still reaches its node, although the client
 /// port requires a PROXY protocol header from loopback.
 #[tokio::test]
 async fn haproxy_forwards_tcp_and_reports_client_addresses() -> Result<()> {
-    let site = Site::start("haproxy.cfg", Setup::nodes(1).tls()).await?;
-    let health_port = format!("port {}", site.cluster.local.node(1).http_address().port());
+    let deployment = Deployment::start("haproxy.cfg", Setup::nodes(1).tls()).await?;
+    let health_port = format!(
+        "port {}",
+        deployment.cluster.local.node(1).http_address().port()
+    );
     // Only root may change the user.
-    let config = site.config(&[
+    let config = deployment.write_config(&[
         ("port 7600", &health_port),
         ("user haproxy", ""),
         ("group haproxy", ""),
     ])?;
     let mut haproxy = Command::new("/usr/sbin/haproxy");
-    let _haproxy = site
+    let _haproxy = deployment
         .spawn(haproxy.args(["-db", "-n", "100", "-f"]).arg(config))
         .await?;
-    site.check_all_protocols().await?;
+    deployment.check_all_protocols().await?;
 
-    let stream = TcpStream::connect(site.xmpp).await?;
+    let stream = TcpStream::connect(deployment.xmpp).await?;
     let features = exchange(stream, format!("{HEADER}</stream:stream>").as_bytes()).await?;
     ensure!(features.contains("<starttls"), "{features}");
-    until(LIMIT, "a message of the canary", async || {
-        let arrived = site.cluster.metric(1, "roost_canary_delay_seconds_count");
+    poll_until(STEP_TIMEOUT, "a message of the canary", async || {
+        let arrived = deployment
+            .cluster
+            .metric(1, "roost_canary_delay_seconds_count");
         Ok(arrived.await?.filter(|count| *count > 0.0))
     })
     .await?;
-    site.cluster.pass().await
+    deployment.cluster.finish().await
 }
 
 /// A node, and the addresses of the proxy in front of it.
-struct Site {
+struct Deployment {
     cluster: TestCluster,
     /// The proxy's configuration as shipped.
-    shipped: String,
+    bundled_config: String,
     certificate: PathBuf,
     web: SocketAddr,
     grpc: SocketAddr,
     xmpp: SocketAddr,
     xmpps: SocketAddr,
-    _phones: Phones,
+    _phones: SmsInbox,
 }
 
-impl Site {
+impl Deployment {
     /// Starts a node with the `proxy` settings from the comment in `deploy/{file}`.
     async fn start(file: &str, setup: Setup) -> Result<Self> {
-        let shipped = fs::read_to_string(project().join("deploy").join(file))?;
+        let bundled_config = fs::read_to_string(project_root().join("deploy").join(file))?;
         let mut settings = format!("canary_interval_ms = 500\nweb.url = {PUBLIC_URL:?}\n");
-        for setting in shipped
+        for setting in bundled_config
             .lines()
             .filter_map(|line| line.strip_prefix("#   proxy."))
         {
             settings += &format!("proxy.{}\n", setting.replace("10.0.0.10", "127.0.0.1"));
         }
-        let (mut phones, has_certificate) = (Phones::start().await?, setup.tls);
+        let (mut phones, has_certificate) = (SmsInbox::start().await?, setup.tls);
         let setup = setup.shards(1).toml(settings);
-        let mut cluster = TestCluster::prepare(setup, |config| phones.adapt(config))?;
+        let mut cluster = TestCluster::prepare(setup, |config| phones.configure(config))?;
         if !has_certificate {
-            Certificate::make(cluster.directory(), 90)?;
+            Certificate::generate(cluster.directory(), 90)?;
         }
         cluster.local.start_all()?;
         cluster.local.wait_ready().await?;
@@ -132,7 +137,7 @@ impl Site {
         Ok(Self {
             certificate: cluster.directory().join("tls.crt"),
             cluster,
-            shipped,
+            bundled_config,
             web,
             grpc,
             xmpp,
@@ -142,7 +147,7 @@ impl Site {
     }
 
     /// Writes the shipped configuration with this test's addresses, and further `replacements`.
-    fn config(&self, replacements: &[(&str, &str)]) -> Result<PathBuf> {
+    fn write_config(&self, replacements: &[(&str, &str)]) -> Result<PathBuf> {
         let node = self.cluster.local.node(1);
         let node_web = node
             .web_url()
@@ -150,7 +155,7 @@ impl Site {
             .next()
             .context("a URL")?
             .parse()?;
-        let mut text = self.shipped.clone();
+        let mut text = self.bundled_config.clone();
         for (public_port, proxy, node_port, node) in [
             (443, self.web, 7700, node_web),
             (7400, self.grpc, 7400, node.client_address()),
@@ -169,9 +174,12 @@ impl Site {
                 .replace(&format!("listen {public_port}"), &format!("listen {proxy}"))
                 .replace(&format!("bind :{public_port}"), &format!("bind {proxy}"));
         }
-        for (shipped, replacement) in replacements {
-            ensure!(text.contains(shipped), "the configuration has no {shipped}");
-            text = text.replace(shipped, replacement);
+        for (original, replacement) in replacements {
+            ensure!(
+                text.contains(original),
+                "the configuration has no {original}"
+            );
+            text = text.replace(original, replacement);
         }
         let file = self.cluster.directory().join("proxy.conf");
         fs::write(&file, text)?;
@@ -182,7 +190,7 @@ impl Site {
     async fn spawn(&self, command: &mut Command) -> Result<Child> {
         let proxy = command.kill_on_drop(true).spawn();
         let mut proxy = proxy.context("this test needs nginx and HAProxy; see CONTRIBUTING.md")?;
-        until(LIMIT, "the proxy's ports", async || {
+        poll_until(STEP_TIMEOUT, "the proxy's ports", async || {
             ensure!(proxy.try_wait()?.is_none(), "the proxy has exited");
             let (web, grpc, xmpps) = (self.web, self.grpc, self.xmpps);
             let connect = TcpStream::connect;
@@ -209,13 +217,13 @@ impl Site {
             ..Options::new(vec![format!("https://{}", self.grpc)], device.clone())
         };
         let history = &self.cluster.history;
-        let sender = Witness::connect(history, options(from))?;
+        let sender = RecordingClient::connect(history, options(from))?;
         let pending = sender.send(BOB, "m-1", "through the proxy", None).await?;
-        let response = sender.answer(pending, LIMIT).await?;
+        let response = sender.wait_response(pending, STEP_TIMEOUT).await?;
         ensure!(response.is_accepted(), "{response:?}");
-        let receiver = Witness::listen(history, options(to), None)?;
-        receiver.receive(1, LIMIT).await?;
-        drained(history, to);
+        let receiver = RecordingClient::listen(history, options(to), None)?;
+        receiver.receive(1, STEP_TIMEOUT).await?;
+        record_drained(history, to);
         Ok(())
     }
 
@@ -311,7 +319,7 @@ impl Site {
     ) -> Result<String> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(&self.certificate)?)?;
-        let config = ClientConfig::builder_with_provider(roost_client::wire::provider())
+        let config = ClientConfig::builder_with_provider(roost_client::wire::crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
@@ -341,7 +349,14 @@ async fn exchange(
     stream.flush().await?;
     let mut response = Vec::new();
     // A TLS connection may end without `close_notify`.
-    drop(within(LIMIT, "a response", stream.read_to_end(&mut response)).await?);
+    drop(
+        with_timeout(
+            STEP_TIMEOUT,
+            "a response",
+            stream.read_to_end(&mut response),
+        )
+        .await?,
+    );
     Ok(String::from_utf8_lossy(&response).into_owned())
 }
 

@@ -2,20 +2,20 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::wire::accounts::PushService;
-use roost_client::{Accounts, Answer, AttachOptions, Client, SendOptions, Status};
-use roost_local::{Texts, Wake};
+use roost_client::{Accounts, AttachOptions, Client, SendOptions, SendResult, Status};
+use roost_local::{PushNotification, SmsSink};
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
-async fn say(ann: &Client, urgent: bool) -> Result<Answer> {
+async fn send_to_bob(ann: &Client, urgent: bool) -> Result<SendResult> {
     let options = SendOptions {
         urgent,
         ..SendOptions::default()
     };
-    let response = within(
-        LIMIT,
+    let response = with_timeout(
+        STEP_TIMEOUT,
         "the first tick",
         ann.send(BOB, "Are you there?", options),
     )
@@ -26,10 +26,10 @@ async fn say(ann: &Client, urgent: bool) -> Result<Answer> {
 /// Goal: a phone that sleeps is woken once, gets its messages, and is woken again for the next one, also if the push service fails for a
 /// while. Method: a webhook that rejects the first calls. An urgent message at the end shows that there was no other wake-up before it.
 #[tokio::test]
-async fn a_sleeping_phone_is_woken() -> Result<()> {
+async fn offline_device_receives_push_notifications() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let mut texts = Texts::start(directory.path()).await?;
-    let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.texts(&texts))?;
+    let mut sink = SmsSink::start(directory.path()).await?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.sms_sink(&sink))?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
     let (ann, bob) = (
@@ -45,38 +45,47 @@ async fn a_sleeping_phone_is_woken() -> Result<()> {
         .set_push_target(PushService::Webhook, "Bob's phone")
         .await?;
 
-    let ann = Client::connect(cluster.anywhere(&ann).watch())?;
-    texts.reject_next(503);
-    texts.reject_next(503);
-    let first = say(&ann, false).await?;
-    let woken = |urgent| Wake {
+    let ann = Client::connect(cluster.client_options(&ann).watch())?;
+    sink.reject_next(503);
+    sink.reject_next(503);
+    let first = send_to_bob(&ann, false).await?;
+    let notification = |urgent| PushNotification {
         user: BOB.to_owned(),
         device: bob.device,
         token: "Bob's phone".to_owned(),
         urgent,
     };
-    ensure!(within(LIMIT, "a wake-up", texts.next_wake()).await? == woken(false));
-    let second = say(&ann, false).await?;
+    ensure!(
+        with_timeout(STEP_TIMEOUT, "a wake-up", sink.next_push()).await? == notification(false)
+    );
+    let second = send_to_bob(&ann, false).await?;
 
-    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
+    let phone = Client::connect(
+        cluster
+            .client_options(&bob)
+            .attach(AttachOptions::default()),
+    )?;
     let mut entries = phone.entries();
     for _ in 0..2 {
-        let entry = within(LIMIT, "a message", entries.next()).await?;
+        let entry = with_timeout(STEP_TIMEOUT, "a message", entries.next()).await?;
         let cursor = entry.context("the client has ended")?.cursor();
         phone.ack(cursor);
-        within(LIMIT, "the commit of an ack", phone.acked(cursor)).await??;
+        with_timeout(STEP_TIMEOUT, "the commit of an ack", phone.acked(cursor)).await??;
     }
     for response in [first, second] {
-        let told = ann.wait_status(&response, Status::Delivered);
-        within(LIMIT, "the second tick", told).await??;
+        let delivered = ann.wait_status(&response, Status::Delivered);
+        with_timeout(STEP_TIMEOUT, "the second tick", delivered).await??;
     }
     phone.close().await;
 
-    say(&ann, false).await?;
-    ensure!(within(LIMIT, "the next wake-up", texts.next_wake()).await? == woken(false));
-    say(&ann, false).await?;
-    say(&ann, true).await?;
-    ensure!(within(LIMIT, "a call", texts.next_wake()).await? == woken(true));
+    send_to_bob(&ann, false).await?;
+    ensure!(
+        with_timeout(STEP_TIMEOUT, "the next wake-up", sink.next_push()).await?
+            == notification(false)
+    );
+    send_to_bob(&ann, false).await?;
+    send_to_bob(&ann, true).await?;
+    ensure!(with_timeout(STEP_TIMEOUT, "a call", sink.next_push()).await? == notification(true));
     ann.close().await;
-    cluster.pass().await
+    cluster.finish().await
 }

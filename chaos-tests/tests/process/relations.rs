@@ -2,15 +2,15 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_chaos_tests::xmpp::{Account, XmppClient, attribute};
 use roost_client::Relation::{Deletion, Edit, Reaction, Reply};
 use roost_client::{
     Accounts, AttachOptions, Client, Cursor, Delivery, Entries, Incoming, Kind, Reference,
-    Relation, SendOptions, text_of,
+    Relation, SendOptions, message_text,
 };
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 const CORRECTIONS: &str = "xmlns='urn:xmpp:message-correct:0'";
 const REACTIONS: &str = "xmlns='urn:xmpp:reactions:0'";
@@ -29,15 +29,15 @@ struct Pair {
 
 impl Pair {
     /// Sends from the app, and returns the next message that the native client gets.
-    async fn app_says(&mut self, id: &str, content: &str) -> Result<Delivery> {
+    async fn send_from_app(&mut self, id: &str, content: &str) -> Result<Delivery> {
         let message = format!("<message {} id='{id}'>{content}</message>", self.attributes);
-        self.app.say(&message).await?;
-        self.delivery().await
+        self.app.send_raw(&message).await?;
+        self.next_delivery().await
     }
 
-    async fn delivery(&mut self) -> Result<Delivery> {
+    async fn next_delivery(&mut self) -> Result<Delivery> {
         loop {
-            let next = within(LIMIT, "a message", self.entries.next()).await?;
+            let next = with_timeout(STEP_TIMEOUT, "a message", self.entries.next()).await?;
             if let Incoming::Delivery(delivery) = next.context("the client has ended")? {
                 return Ok(delivery);
             }
@@ -45,19 +45,19 @@ impl Pair {
     }
 
     /// Sends from the native client, and returns the message's place once the app has got `expected`.
-    async fn native_says(
+    async fn send_from_native(
         &mut self,
         text: &'static str,
         options: SendOptions,
         expected: &str,
     ) -> Result<Cursor> {
-        let place = send(&self.native, &self.chat, text, options).await?;
-        let came = self.app.until(expected).await?;
+        let message_ref = send(&self.native, &self.chat, text, options).await?;
+        let received = self.app.read_until(expected).await?;
         ensure!(
-            !came.contains("garbage") && !came.contains("bytes of data"),
-            "{came}"
+            !received.contains("garbage") && !received.contains("bytes of data"),
+            "{received}"
         );
-        Ok(place)
+        Ok(message_ref)
     }
 }
 
@@ -68,43 +68,49 @@ async fn send(
     options: SendOptions,
 ) -> Result<Cursor> {
     let sending = client.send(to, text, options).await?;
-    let response = within(LIMIT, "the answer", sending).await??;
-    response.place.with_context(|| format!("{response:?}"))
+    let response = with_timeout(STEP_TIMEOUT, "the answer", sending).await??;
+    response
+        .message_ref
+        .with_context(|| format!("{response:?}"))
 }
 
-pub(crate) fn about(relation: Relation, author: &str, place: Cursor) -> SendOptions {
-    let about = Reference {
+pub(crate) fn relating_to(relation: Relation, author: &str, message_ref: Cursor) -> SendOptions {
+    let reference = Reference {
         relation: relation.into(),
         author: author.to_owned(),
-        message_ref: Some(place.into()),
+        message_ref: Some(message_ref.into()),
     };
     SendOptions {
-        about: Some(about),
+        relates_to: Some(reference),
         ..SendOptions::default()
     }
 }
 
-fn check(came: &Delivery, text: &str, expected: SendOptions) -> Result<()> {
-    let envelope = &came.envelope;
-    let has_text = text_of(envelope).is_some_and(|it| it == text);
+fn check_delivery(received: &Delivery, text: &str, expected: SendOptions) -> Result<()> {
+    let envelope = &received.envelope;
+    let has_text = message_text(envelope).is_some_and(|it| it == text);
     ensure!(
-        has_text && envelope.relates_to.as_deref() == expected.about.as_ref(),
+        has_text && envelope.relates_to.as_deref() == expected.relates_to.as_ref(),
         "{envelope:?}"
     );
     Ok(())
 }
 
-async fn open(cluster: &TestCluster, account: &Account, stanzas: &str) -> Result<XmppClient> {
+async fn open_stream(
+    cluster: &TestCluster,
+    account: &Account,
+    stanzas: &str,
+) -> Result<XmppClient> {
     let mut app = XmppClient::log_in(cluster.local.node(1).xmpp_address(), account).await?;
     app.bind().await?;
-    app.say(stanzas).await?;
+    app.send_raw(stanzas).await?;
     Ok(app)
 }
 
 /// Goal: replies, reactions, edits and deletions pass between XMPP apps and native clients. Method: Ann's app corrects a message before
 /// it is accepted, while Bob is away. Her next stream goes on with Bob's native client, with her phone, and in a group that she owns.
 #[tokio::test]
-async fn references_are_translated() -> Result<()> {
+async fn relations_are_translated_between_xmpp_and_native_clients() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
@@ -117,121 +123,139 @@ async fn references_are_translated() -> Result<()> {
         "<presence/><message {attributes} id='a1'><body>Tee?</body></message><message {attributes} id='a2'><body>Tea?</body>\
          <replace {CORRECTIONS} id='a1'/></message>"
     );
-    let mut first = open(&cluster, &account, &stanzas).await?;
+    let mut first = open_stream(&cluster, &account, &stanzas).await?;
     cluster.wait_queued(BOB, 2).await?;
-    first.say("</stream:stream>").await?;
-    first.until("</stream:stream>").await?;
+    first.send_raw("</stream:stream>").await?;
+    first.read_until("</stream:stream>").await?;
 
     let carbons = "<iq type='set' id='c'><enable xmlns='urn:xmpp:carbons:2'/></iq><presence/>";
-    let native = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
+    let native = Client::connect(
+        cluster
+            .client_options(&bob)
+            .attach(AttachOptions::default()),
+    )?;
     let mut pair = Pair {
-        app: open(&cluster, &account, carbons).await?,
+        app: open_stream(&cluster, &account, carbons).await?,
         entries: native.entries(),
         native,
         chat: ANN.to_owned(),
         attributes,
     };
-    let withdrawn = pair.delivery().await?;
-    ensure!(withdrawn.envelope.is_redacted, "{withdrawn:?}");
-    let a1 = withdrawn.cursor();
-    check(&pair.delivery().await?, "Tea?", about(Edit, ANN, a1))?;
-    alone(&mut pair, a1).await?;
+    let redacted = pair.next_delivery().await?;
+    ensure!(redacted.envelope.is_redacted, "{redacted:?}");
+    let a1 = redacted.cursor();
+    check_delivery(
+        &pair.next_delivery().await?,
+        "Tea?",
+        relating_to(Edit, ANN, a1),
+    )?;
+    check_direct_chat(&mut pair, a1).await?;
 
-    let phone = Client::connect(cluster.anywhere(&ann))?;
-    send(&phone, BOB, "", about(Deletion, ANN, a1)).await?;
-    pair.app.until("<sent xmlns='urn:xmpp:carbons:2'>").await?;
+    let phone = Client::connect(cluster.client_options(&ann))?;
+    send(&phone, BOB, "", relating_to(Deletion, ANN, a1)).await?;
     pair.app
-        .until(&format!("<retract {RETRACTIONS} id='a1'/>"))
+        .read_until("<sent xmlns='urn:xmpp:carbons:2'>")
         .await?;
-    pair.delivery().await?;
+    pair.app
+        .read_until(&format!("<retract {RETRACTIONS} id='a1'/>"))
+        .await?;
+    pair.next_delivery().await?;
 
     let accounts = accounts.login(&ann)?;
     pair.chat = accounts
         .create_group("Tea", vec![BOB.to_owned()])
         .await?
         .group;
-    in_room(&mut pair).await?;
-    cluster.pass().await
+    check_room(&mut pair).await?;
+    cluster.finish().await
 }
 
 /// `a1` is the place of a message that the app has sent in its earlier stream.
-async fn alone(pair: &mut Pair, a1: Cursor) -> Result<()> {
+async fn check_direct_chat(pair: &mut Pair, a1: Cursor) -> Result<()> {
     let plain = SendOptions::default;
     send(&pair.native, ANN, "garbage", plain().kind(Kind::Data)).await?;
     let reaction = format!("<reactions {REACTIONS} id='a1'><reaction>+1</reaction>");
-    pair.native_says("+1", about(Reaction, ANN, a1), &reaction)
+    pair.send_from_native("+1", relating_to(Reaction, ANN, a1), &reaction)
         .await?;
     let reply = format!("<reply {REPLIES} id='a1' to='{ANN}@localhost'/>");
     let b1 = pair
-        .native_says("Yes", about(Reply, ANN, a1).id("b1"), &reply)
+        .send_from_native("Yes", relating_to(Reply, ANN, a1).id("b1"), &reply)
         .await?;
     let correction = format!("<body>No</body><replace {CORRECTIONS} id='b1'/>");
-    pair.native_says("No", about(Edit, BOB, b1), &correction)
+    pair.send_from_native("No", relating_to(Edit, BOB, b1), &correction)
         .await?;
 
     let reply = format!("<body>Why?</body><reply {REPLIES} id='b1'/>");
-    let a3 = pair.app_says("a3", &reply).await?;
-    check(&a3, "Why?", about(Reply, BOB, b1))?;
+    let a3 = pair.send_from_app("a3", &reply).await?;
+    check_delivery(&a3, "Why?", relating_to(Reply, BOB, b1))?;
     let reaction = reaction.replace("a1", "b1") + "</reactions>";
-    check(
-        &pair.app_says("a4", &reaction).await?,
+    check_delivery(
+        &pair.send_from_app("a4", &reaction).await?,
         "+1",
-        about(Reaction, BOB, b1),
+        relating_to(Reaction, BOB, b1),
     )?;
     let retract = |id| format!("<retract {RETRACTIONS} id='{id}'/>");
-    let own = pair.app_says("a5", &retract("a3")).await?;
-    check(&own, "", about(Deletion, ANN, a3.cursor()))?;
-    let his = pair.app_says("a6", &retract("b1")).await?;
-    check(&his, "(an earlier message was deleted)", plain())?;
-    pair.native_says("", about(Deletion, BOB, b1), &retract("b1"))
+    let own_retraction = pair.send_from_app("a5", &retract("a3")).await?;
+    check_delivery(&own_retraction, "", relating_to(Deletion, ANN, a3.cursor()))?;
+    let foreign_retraction = pair.send_from_app("a6", &retract("b1")).await?;
+    check_delivery(
+        &foreign_retraction,
+        "(an earlier message was deleted)",
+        plain(),
+    )?;
+    pair.send_from_native("", relating_to(Deletion, BOB, b1), &retract("b1"))
         .await?;
     Ok(())
 }
 
-async fn in_room(pair: &mut Pair) -> Result<()> {
+async fn check_room(pair: &mut Pair) -> Result<()> {
     let room = pair.chat.replace("group.", "") + "@groups.localhost";
-    let anns = ANN.replace('+', "");
-    let id = |place: Cursor| format!("id='{}.{}'", place.incarnation, place.seq);
-    let enter = format!(
-        "<presence to='{room}/{anns}'><x xmlns='http://jabber.org/protocol/muc'/></presence>"
+    let nickname = ANN.replace('+', "");
+    let id = |message_ref: Cursor| format!("id='{}.{}'", message_ref.incarnation, message_ref.seq);
+    let join = format!(
+        "<presence to='{room}/{nickname}'><x xmlns='http://jabber.org/protocol/muc'/></presence>"
     );
-    pair.app.say(&enter).await?;
-    pair.app.until("<subject/>").await?;
+    pair.app.send_raw(&join).await?;
+    pair.app.read_until("<subject/>").await?;
     pair.attributes = format!("type='groupchat' to='{room}'");
-    let g1 = pair.app_says("g1", "<body>Cofee?</body>").await?;
+    let g1 = pair.send_from_app("g1", "<body>Cofee?</body>").await?;
     let g1 = g1.envelope.message_ref.context("no place")?.into();
     let correction = format!("<body>Coffee?</body><replace {CORRECTIONS} id='g1'/>");
-    check(
-        &pair.app_says("g2", &correction).await?,
+    check_delivery(
+        &pair.send_from_app("g2", &correction).await?,
         "Coffee?",
-        about(Edit, ANN, g1),
+        relating_to(Edit, ANN, g1),
     )?;
 
-    let reply = format!("<reply {REPLIES} {} to='{room}/{anns}'/>", id(g1));
+    let reply = format!("<reply {REPLIES} {} to='{room}/{nickname}'/>", id(g1));
     let h1 = pair
-        .native_says("Yes", about(Reply, "", g1).id("h1"), &reply)
+        .send_from_native("Yes", relating_to(Reply, "", g1).id("h1"), &reply)
         .await?;
     let correction = format!("<body>No</body><replace {CORRECTIONS} id='h1'/>");
-    pair.native_says("No", about(Edit, "", h1), &correction)
+    pair.send_from_native("No", relating_to(Edit, "", h1), &correction)
         .await?;
     let reaction = format!(
         "<reactions {REACTIONS} {}><reaction>-1</reaction></reactions>",
         id(h1)
     );
-    check(
-        &pair.app_says("g3", &reaction).await?,
+    check_delivery(
+        &pair.send_from_app("g3", &reaction).await?,
         "-1",
-        about(Reaction, BOB, h1),
+        relating_to(Reaction, BOB, h1),
     )?;
 
     let moderate = format!(
         "<iq type='set' id='m' to='{room}'><moderate xmlns='urn:xmpp:message-moderate:1' {}><retract {RETRACTIONS}/></moderate></iq>",
         id(h1)
     );
-    pair.app.say(&moderate).await?;
-    check(&pair.delivery().await?, "", about(Deletion, "", h1))?;
-    let came = pair.app.until("</retract>").await?;
-    let (before, retraction) = came.split_at(came.rfind("<message").context("no message")?);
+    pair.app.send_raw(&moderate).await?;
+    check_delivery(
+        &pair.next_delivery().await?,
+        "",
+        relating_to(Deletion, "", h1),
+    )?;
+    let received = pair.app.read_until("</retract>").await?;
+    let (before, retraction) = received.split_at(received.rfind("<message").context("no message")?);
     ensure!(
         before.contains("type='result'") && before.contains("id='m'"),
         "{before}"

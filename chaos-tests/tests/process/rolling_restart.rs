@@ -6,30 +6,30 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
-use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::{Event, Incoming};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::{BOB, CAROL, LIMIT};
+use crate::{BOB, CAROL, STEP_TIMEOUT};
 
 const SENDERS: [&str; 3] = ["+15550011", "+15550012", "+15550013"];
 /// Pause between two messages of a sender to one recipient: a steady load without a huge history.
-const PACE: Duration = Duration::from_millis(5);
+const SEND_INTERVAL: Duration = Duration::from_millis(5);
 /// The 10 s that a node may take to drain, plus the time that a process takes to end on a busy machine.
-pub(crate) const GRACE: Duration = Duration::from_secs(20);
+pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Messages that must be accepted while all nodes run, before each stop and after the last one.
-pub(crate) const BETWEEN: usize = 300;
-const ACK_EVERY: usize = 50;
+pub(crate) const MESSAGES_BETWEEN_RESTARTS: usize = 300;
+const MESSAGES_PER_ACK: usize = 50;
 /// The reason that a drained session gets.
-const TOLD: &str = "REDIRECT";
+const DRAIN_REASON: &str = "REDIRECT";
 
 /// A sender's load on the cluster, until the test is over.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Load {
     accepted: watch::Sender<usize>,
-    over: watch::Sender<bool>,
+    is_stopped: watch::Sender<bool>,
 }
 
 /// Goal: a rolling restart of the whole cluster loses and duplicates no message, and clients see only a reconnect. Method:
@@ -37,8 +37,8 @@ pub(crate) struct Load {
 /// ready. Every call of the client library must succeed, each node must end within its grace period without an error, and
 /// its clients must be told to connect elsewhere and do so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_restart_costs_a_reconnect() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
+async fn rolling_restart_causes_only_a_reconnect() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
     let mut senders = Vec::new();
     for user in SENDERS {
         senders.push(cluster.add_device(user, "phone").await?);
@@ -50,33 +50,34 @@ async fn a_rolling_restart_costs_a_reconnect() -> Result<()> {
     let load = Load::default();
     let mut sending = Vec::new();
     for device in &senders {
-        let witness = Witness::connect(&cluster.history, cluster.anywhere(device))?;
-        sending.push(load.clone().send(witness));
+        let client = RecordingClient::connect(&cluster.history, cluster.client_options(device))?;
+        sending.push(load.clone().send(client));
     }
     let totals = [watch::Sender::new(None), watch::Sender::new(None)];
     let mut receiving = Vec::new();
     for (device, total) in listeners.iter().zip(&totals) {
-        let witness = Witness::listen(&cluster.history, cluster.anywhere(device), None)?;
-        receiving.push(receive(witness, total.subscribe()));
+        let client =
+            RecordingClient::listen(&cluster.history, cluster.client_options(device), None)?;
+        receiving.push(receive(client, total.subscribe()));
     }
     // One client per node, which must leave only when it is told to.
-    let mut seated = Vec::new();
+    let mut pinned = Vec::new();
     for k in 1..=3 {
         let user = format!("+1555002{k}");
         let device = cluster.add_device(&user, "phone").await?;
-        seated.push(Witness::listen(
+        pinned.push(RecordingClient::listen(
             &cluster.history,
-            cluster.through(k, &device),
+            cluster.client_options_via(k, &device),
             None,
         )?);
     }
     let restarts = async {
-        for (k, witness) in (1..=3).zip(&seated) {
-            load.wait_accepted(BETWEEN).await?;
-            restart(&mut cluster, k, witness).await?;
+        for (k, client) in (1..=3).zip(&pinned) {
+            load.wait_accepted(MESSAGES_BETWEEN_RESTARTS).await?;
+            restart(&mut cluster, k, client).await?;
         }
-        load.wait_accepted(BETWEEN).await?;
-        load.end();
+        load.wait_accepted(MESSAGES_BETWEEN_RESTARTS).await?;
+        load.stop();
         Ok::<_, anyhow::Error>(())
     };
     let sending = async {
@@ -87,25 +88,25 @@ async fn a_rolling_restart_costs_a_reconnect() -> Result<()> {
         Ok(())
     };
     let all = async { futures::try_join!(sending, try_join_all(receiving), restarts) };
-    within(4 * LIMIT, "the load and three restarts", all).await??;
+    with_timeout(4 * STEP_TIMEOUT, "the load and three restarts", all).await??;
     for device in &listeners {
-        drained(&cluster.history, device);
+        record_drained(&cluster.history, device);
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Stops a node with SIGTERM and starts it again. Its client must be told to connect elsewhere, and do so at once.
-async fn restart(cluster: &mut TestCluster, k: u16, seated: &Witness) -> Result<()> {
-    seated.client().ready().await?;
-    let mut events = seated.client().events();
-    cluster.fault(format!("SIGTERM to node {k}"));
+async fn restart(cluster: &mut TestCluster, k: u16, pinned: &RecordingClient) -> Result<()> {
+    pinned.client().ready().await?;
+    let mut events = pinned.client().events();
+    cluster.record_fault(format!("SIGTERM to node {k}"));
     let node = cluster.local.node_mut(k);
     let name = node.name().to_owned();
-    let told = async {
+    let reconnect = async {
         let mut reason = String::new();
         loop {
             match events.next().await.context("the client has ended")?? {
-                Event::Disconnected { reason: why } if reason.is_empty() => reason = why,
+                Event::Disconnected { reason: cause } if reason.is_empty() => reason = cause,
                 // The event of the first connection may still be on its way.
                 Event::Connected { node } if !reason.is_empty() => {
                     return Ok::<_, anyhow::Error>((reason, node));
@@ -114,47 +115,53 @@ async fn restart(cluster: &mut TestCluster, k: u16, seated: &Witness) -> Result<
             }
         }
     };
-    let (ended, told) = tokio::join!(node.terminate(GRACE), within(LIMIT, "a reconnect", told));
-    let status = ended?;
+    let (exited, reconnect) = tokio::join!(
+        node.terminate(GRACE_PERIOD),
+        with_timeout(STEP_TIMEOUT, "a reconnect", reconnect)
+    );
+    let status = exited?;
     ensure!(status.code() == Some(0), "node {k}: {status}");
-    let (reason, went_to) = told??;
-    ensure!(reason.contains(TOLD), "not told to go elsewhere: {reason}");
-    ensure!(went_to != name, "the client came back to {name}");
+    let (reason, new_node) = reconnect??;
+    ensure!(
+        reason.contains(DRAIN_REASON),
+        "not told to go elsewhere: {reason}"
+    );
+    ensure!(new_node != name, "the client came back to {name}");
     cluster.restart(k).await
 }
 
 impl Load {
     /// Waits until this many more messages are accepted.
-    pub(crate) async fn wait_accepted(&self, more: usize) -> Result<()> {
+    pub(crate) async fn wait_accepted(&self, count: usize) -> Result<()> {
         let mut accepted = self.accepted.subscribe();
-        let wanted = *accepted.borrow() + more;
-        let reached = accepted.wait_for(|accepted| *accepted >= wanted);
-        within(LIMIT, "messages that are accepted", reached).await??;
+        let target = *accepted.borrow() + count;
+        let reached = accepted.wait_for(|accepted| *accepted >= target);
+        with_timeout(STEP_TIMEOUT, "messages that are accepted", reached).await??;
         Ok(())
     }
 
     /// Ends the load.
-    pub(crate) fn end(&self) {
-        self.over.send_replace(true);
+    pub(crate) fn stop(&self) {
+        self.is_stopped.send_replace(true);
     }
 
     /// Sends to both recipients at a steady pace until the test is over. Every message must be accepted. Returns the number
     /// sent to each.
-    pub(crate) async fn send(self, witness: Witness) -> Result<[usize; 2]> {
-        let mut pace = interval(PACE);
-        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pub(crate) async fn send(self, client: RecordingClient) -> Result<[usize; 2]> {
+        let mut ticker = interval(SEND_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut responses = futures::stream::FuturesUnordered::new();
         let mut sent = [0; 2];
         loop {
-            let over = *self.over.borrow();
+            let is_stopped = *self.is_stopped.borrow();
             tokio::select! {
-                _ = pace.tick(), if !over => {
+                _ = ticker.tick(), if !is_stopped => {
                     let number = sent[0] + sent[1];
                     let to = [BOB, CAROL][number % 2];
                     sent[number % 2] += 1;
                     let id = format!("m-{number}");
-                    let pending = witness.send(to, &id, format!("message {number}"), None).await?;
-                    responses.push(witness.answer(pending, LIMIT));
+                    let pending = client.send(to, &id, format!("message {number}"), None).await?;
+                    responses.push(client.wait_response(pending, STEP_TIMEOUT));
                 }
                 Some(response) = responses.next() => {
                     let response = response?;
@@ -170,7 +177,7 @@ impl Load {
 /// Receives every message once, until the number equals that of the accepted messages for this user, which is known at the
 /// end.
 pub(crate) async fn receive(
-    witness: Witness,
+    client: RecordingClient,
     mut total: watch::Receiver<Option<usize>>,
 ) -> Result<()> {
     let mut seen = BTreeSet::new();
@@ -180,19 +187,19 @@ pub(crate) async fn receive(
             break;
         }
         tokio::select! {
-            incoming = witness.next() => {
+            incoming = client.next() => {
                 let incoming = incoming.context("the client has ended")?;
                 let Incoming::Delivery(delivery) = incoming else {
                     anyhow::bail!("not a message: {incoming:?}");
                 };
                 ensure!(seen.insert(delivery.cursor()), "received twice: {:?}", delivery.cursor());
-                if seen.len() % ACK_EVERY == 0 {
-                    witness.ack_soon(delivery.cursor());
+                if seen.len() % MESSAGES_PER_ACK == 0 {
+                    client.ack_no_wait(delivery.cursor());
                 }
             }
             changed = total.changed() => changed?,
         }
     }
     let last = seen.last().context("no message arrived")?;
-    witness.ack(*last, LIMIT).await
+    client.ack(*last, STEP_TIMEOUT).await
 }

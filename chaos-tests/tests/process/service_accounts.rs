@@ -6,37 +6,37 @@ use std::ops::Range;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::wire::accounts::TokenLoginRequest;
 use roost_client::wire::accounts::accounts_client::AccountsClient;
-use roost_client::{Answer, AttachOptions, Client, Credentials, Incoming, SendOptions, Status};
+use roost_client::{AttachOptions, Client, Credentials, Incoming, SendOptions, SendResult, Status};
 use roost_proto::v1::{Code, Relation};
 use serde_json::{Value, json};
 
 use crate::app_backend::{Api, BOT_FILE, Backend, Bot, Call, Webhook};
-use crate::examples::project;
-use crate::relations::about;
-use crate::{ANN, BOB, LIMIT};
+use crate::examples::project_root;
+use crate::relations::relating_to;
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
-const HERE: &str = "http://127.0.0.1";
-const ALLOWS_HERE: &str = "[app]\nprivate_hosts = ['127.0.0.1']";
+const LOOPBACK_URL: &str = "http://127.0.0.1";
+const ALLOW_LOOPBACK: &str = "[app]\nprivate_hosts = ['127.0.0.1']";
 
 /// Runs `roost account` with these words, expects this exit code, and returns what it prints.
-async fn account(cluster: &TestCluster, words: &str, code: i32) -> Result<String> {
-    let words: Vec<&str> = ["account"].into_iter().chain(words.split(' ')).collect();
+async fn run_account_command(cluster: &TestCluster, args: &str, code: i32) -> Result<String> {
+    let args: Vec<&str> = ["account"].into_iter().chain(args.split(' ')).collect();
     let output = Cli::new(&cluster.local, cluster.directory())?
-        .run(&words)
+        .run(&args)
         .await?;
     Ok(output.expect(code)?.stdout.trim().to_owned())
 }
 
 /// Returns the webhook's secret.
-async fn hook(cluster: &TestCluster, service: &str, url: &str) -> Result<String> {
-    account(cluster, &format!("webhook {service} {url}"), cli::OK).await
+async fn set_webhook(cluster: &TestCluster, service: &str, url: &str) -> Result<String> {
+    run_account_command(cluster, &format!("webhook {service} {url}"), cli::OK).await
 }
 
-async fn api<'a>(cluster: &'a TestCluster, words: &str) -> Result<Api<'a>> {
-    let token = account(cluster, &format!("token {words}"), cli::OK).await?;
+async fn api_client<'a>(cluster: &'a TestCluster, args: &str) -> Result<Api<'a>> {
+    let token = run_account_command(cluster, &format!("token {args}"), cli::OK).await?;
     Ok(Api(cluster, token))
 }
 
@@ -53,7 +53,7 @@ async fn log_in(
         key: vec![device; 32].into(),
     };
     let mut accounts = AccountsClient::connect(cluster.local.node(k).client_url()).await?;
-    until(LIMIT, "the answer to a login", async || {
+    poll_until(STEP_TIMEOUT, "the answer to a login", async || {
         Ok(match accounts.token_login(request.clone()).await {
             Ok(added) => Some(Ok(Credentials {
                 device: added.get_ref().device,
@@ -62,7 +62,7 @@ async fn log_in(
                 key: request.key.clone(),
             })),
             Err(status) => {
-                let error = roost_proto::status::error_in(&status).context(status)?;
+                let error = roost_proto::status::decode_error(&status).context(status)?;
                 (!error.retryable).then(|| Err(error.code()))
             }
         })
@@ -71,14 +71,16 @@ async fn log_in(
 }
 
 fn listen(cluster: &TestCluster, device: &Credentials) -> Result<Client> {
-    let options = cluster.anywhere(device).attach(AttachOptions::default());
+    let options = cluster
+        .client_options(device)
+        .attach(AttachOptions::default());
     Ok(Client::connect(options)?)
 }
 
 /// The next message, with its cursor.
 async fn receive(client: &Client) -> Result<(String, roost_client::Cursor)> {
     loop {
-        let incoming = within(LIMIT, "a message", client.entries().next()).await?;
+        let incoming = with_timeout(STEP_TIMEOUT, "a message", client.entries().next()).await?;
         match incoming.context("the client has ended")? {
             Incoming::Delivery(it) => {
                 return Ok((String::from_utf8(it.envelope.body.to_vec())?, it.cursor()));
@@ -90,31 +92,34 @@ async fn receive(client: &Client) -> Result<(String, roost_client::Cursor)> {
 }
 
 /// Sends each of these numbers as a text, and returns the last answer.
-async fn count(client: &Client, to: &str, numbers: Range<usize>) -> Result<Answer> {
+async fn send_numbers(client: &Client, to: &str, numbers: Range<usize>) -> Result<SendResult> {
     let mut sent = Vec::new();
     for number in numbers {
         let text = number.to_string();
         sent.push(client.send(to, text, SendOptions::default()).await?);
     }
     let responses = futures::future::try_join_all(sent);
-    let mut responses = within(LIMIT, "the first ticks", responses).await??;
-    ensure!(responses.iter().all(Answer::is_accepted), "{responses:?}");
+    let mut responses = with_timeout(STEP_TIMEOUT, "the first ticks", responses).await??;
+    ensure!(
+        responses.iter().all(SendResult::is_accepted),
+        "{responses:?}"
+    );
     responses.pop().context("no numbers")
 }
 
 /// As [`TestCluster::pass`], with further secrets.
-async fn pass(cluster: TestCluster, secrets: &[&str]) -> Result<()> {
+async fn finish(cluster: TestCluster, secrets: &[&str]) -> Result<()> {
     for node in cluster.local.nodes() {
         let log = cluster.log(node.number())?;
-        let shown = secrets.iter().find(|secret| log.contains(**secret));
-        ensure!(shown.is_none(), "{shown:?} is in a log");
+        let leaked = secrets.iter().find(|secret| log.contains(**secret));
+        ensure!(leaked.is_none(), "{leaked:?} is in a log");
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: only a fresh token of the app adds a device, and only one, whichever node it is shown to.
 #[tokio::test]
-async fn a_token_of_the_app_adds_one_device() -> Result<()> {
+async fn app_token_adds_exactly_one_device() -> Result<()> {
     const ID: &str = "Ann@example.com";
     let directory = tempfile::tempdir()?;
     let keys = directory.path().join("keys.json");
@@ -122,7 +127,7 @@ async fn a_token_of_the_app_adds_one_device() -> Result<()> {
     backend.publish(&keys)?;
     let cluster =
         TestCluster::start(Setup::nodes(3).toml(format!("[app]\njwks = {keys:?}"))).await?;
-    let shop = api(&cluster, "shop --scopes send,users").await?;
+    let shop = api_client(&cluster, "shop --scopes send,users").await?;
     let put = format!("PUT users/{ID}");
     shop.call(1, &put, json!({}), 200).await?;
     let welcome = json!({"id": "1", "to": format!("user:{ID}"), "text": "Welcome"});
@@ -153,10 +158,10 @@ async fn a_token_of_the_app_adds_one_device() -> Result<()> {
     ensure!(named_as_service.is_ok_and(|it| it.user == "user.shop"));
 
     let long_id = "AAAAAAAAAAAAAAAAAAAAAIkzqFVrSaSaFHy782bbtaQ";
-    let of_provider = backend.provider_token(long_id, 300);
-    ensure!(log_in(&cluster, 1, &of_provider, 1).await?.is_ok());
-    ensure!(log_in(&cluster, 2, &of_provider, 2).await?.err() == Some(Code::Forbidden));
-    account(&cluster, &format!("remove user:{long_id}"), cli::OK).await?;
+    let provider_token = backend.provider_token(long_id, 300);
+    ensure!(log_in(&cluster, 1, &provider_token, 1).await?.is_ok());
+    ensure!(log_in(&cluster, 2, &provider_token, 2).await?.err() == Some(Code::Forbidden));
+    run_account_command(&cluster, &format!("remove user:{long_id}"), cli::OK).await?;
 
     other.publish(&keys)?;
     let with_new_key = log_in(&cluster, 2, &other.token("EdDSA", ID, 600), 2).await?;
@@ -165,29 +170,29 @@ async fn a_token_of_the_app_adds_one_device() -> Result<()> {
     ensure!(with_old_key.err() == Some(Code::Unauthenticated));
 
     shop.call(3, &put, json!({"suspended": true}), 200).await?;
-    let ended = within(LIMIT, "the end of the session", client.ended()).await?;
-    ensure!(ended.to_string().contains("SUSPENDED"), "{ended}");
+    let error = with_timeout(STEP_TIMEOUT, "the end of the session", client.ended()).await?;
+    ensure!(error.to_string().contains("SUSPENDED"), "{error}");
     let suspended = log_in(&cluster, 2, &other.token("EdDSA", ID, 600), 3).await?;
     ensure!(suspended.err() == Some(Code::Suspended));
     let Api(_, service_token) = shop;
-    pass(cluster, &[&token, &service_token, ID, &ann.user]).await
+    finish(cluster, &[&token, &service_token, ID, &ann.user]).await
 }
 
 /// Goal: a token of a service does what its rights say until it is withdrawn, and a repeated call is harmless at any node.
 #[tokio::test]
-async fn a_service_does_what_its_token_allows() -> Result<()> {
+async fn service_token_is_limited_to_its_scopes() -> Result<()> {
     const SEND: &str = "POST messages";
-    const TICKS: &str = "GET messages/user:42/order-17";
+    const GET_RECEIPT: &str = "GET messages/user:42/order-17";
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
-    let sender = api(&cluster, "shop").await?;
-    let manager = api(&cluster, "shop --name manager --scopes users,groups").await?;
+    let sender = api_client(&cluster, "shop").await?;
+    let manager = api_client(&cluster, "shop --name manager --scopes users,groups").await?;
     let order = json!({"id": "order-17", "to": "user:42", "text": "On its way"});
     let team = json!({"name": "Team", "add": ["user:42", "shop"]});
     sender.call(1, "PUT users/42", json!({}), 403).await?;
     sender.call(1, "PUT groups/team", team.clone(), 403).await?;
     manager.call(1, SEND, order.clone(), 403).await?;
-    manager.call(1, TICKS, Value::Null, 403).await?;
-    account(&cluster, "token bank", cli::OK).await?;
+    manager.call(1, GET_RECEIPT, Value::Null, 403).await?;
+    run_account_command(&cluster, "token bank", cli::OK).await?;
     for wrong in [
         sender.1.replacen("shop", "bank", 1),
         cluster.local.admin_token()?,
@@ -208,13 +213,18 @@ async fn a_service_does_what_its_token_allows() -> Result<()> {
     let (text, cursor) = receive(&client).await?;
     ensure!(text == "On its way");
     client.ack(cursor);
-    within(LIMIT, "an ack", client.acked(cursor)).await??;
-    ensure!(sender.call(2, TICKS, Value::Null, 200).await?["status"] == "delivered");
-    within(LIMIT, "a read mark", client.mark_read("shop", cursor)).await??;
-    ensure!(sender.call(3, TICKS, Value::Null, 200).await?["status"] == "read");
+    with_timeout(STEP_TIMEOUT, "an ack", client.acked(cursor)).await??;
+    ensure!(sender.call(2, GET_RECEIPT, Value::Null, 200).await?["status"] == "delivered");
+    with_timeout(
+        STEP_TIMEOUT,
+        "a read mark",
+        client.mark_read("shop", cursor),
+    )
+    .await??;
+    ensure!(sender.call(3, GET_RECEIPT, Value::Null, 200).await?["status"] == "read");
 
-    let replacement = api(&cluster, "shop --name next").await?;
-    account(&cluster, "revoke shop", cli::OK).await?;
+    let replacement = api_client(&cluster, "shop --name next").await?;
+    run_account_command(&cluster, "revoke shop", cli::OK).await?;
     for k in 1..=3 {
         sender.call(k, SEND, order.clone(), 401).await?;
     }
@@ -224,30 +234,30 @@ async fn a_service_does_what_its_token_allows() -> Result<()> {
     let unknown = json!({"add": ["user:42", "user:43"]});
     let response = manager.call(1, "PUT groups/team", unknown, 200).await?;
     ensure!(response["not_added"] == json!(["user:43"]), "{response}");
-    let news = json!({"id": "1", "to": "group:team", "text": "Hello, team"});
-    replacement.call(1, SEND, news.clone(), 200).await?;
+    let announcement = json!({"id": "1", "to": "group:team", "text": "Hello, team"});
+    replacement.call(1, SEND, announcement.clone(), 200).await?;
     ensure!(receive(&client).await?.0 == "Hello, team");
 
-    account(&cluster, "suspend shop", cli::OK).await?;
-    replacement.call(2, SEND, news, 403).await?;
+    run_account_command(&cluster, "suspend shop", cli::OK).await?;
+    replacement.call(2, SEND, announcement, 403).await?;
     manager.call(2, "PUT users/43", json!({}), 403).await?;
     let tokens = [sender.1, manager.1, replacement.1];
-    pass(cluster, &tokens.each_ref().map(String::as_str)).await
+    finish(cluster, &tokens.each_ref().map(String::as_str)).await
 }
 
 /// The messages that a webhook has got, each once, by chat.
 #[derive(Default)]
-struct Seen(HashMap<String, Vec<Value>>);
+struct WebhookLog(HashMap<String, Vec<Value>>);
 
-impl Seen {
+impl WebhookLog {
     /// Takes the next call. It may begin with messages that came before, with the same ids and in the same order.
-    async fn next(&mut self, webhook: &Webhook) -> Result<Call> {
+    async fn next_call(&mut self, webhook: &Webhook) -> Result<Call> {
         let call = webhook.next().await?;
         let chat = call.messages[0]["chat"].as_str().context("no chat")?;
         let seen = self.0.entry(chat.to_owned()).or_default();
         let first = seen.iter().position(|it| *it == call.messages[0]);
-        for (at, message) in (first.unwrap_or(seen.len())..).zip(&call.messages) {
-            match seen.get(at) {
+        for (index, message) in (first.unwrap_or(seen.len())..).zip(&call.messages) {
+            match seen.get(index) {
                 Some(before) => ensure!(before == message, "{message}, and before {before}"),
                 None => seen.push(message.clone()),
             }
@@ -258,9 +268,9 @@ impl Seen {
     /// Lets the bot answer all further calls. Returns only with an error.
     async fn serve(&mut self, webhook: &Webhook, bot: &Bot) -> Result<()> {
         loop {
-            let call = self.next(webhook).await?;
-            let response = bot.ask(&call.request).await?;
-            call.answer("200 OK", &response).await;
+            let call = self.next_call(webhook).await?;
+            let response = bot.request(&call.request).await?;
+            call.respond("200 OK", &response).await;
         }
     }
 }
@@ -269,61 +279,64 @@ impl Seen {
 /// Method: the test stands between the nodes and the README's bot. It kills the calling node amid the replies, then the next one before it
 /// has the answer, and then the bot. Meanwhile another program of the same shard never answers.
 #[tokio::test]
-async fn the_bot_answers_everything_once_while_nodes_and_programs_die() -> Result<()> {
+async fn bot_replies_exactly_once_while_nodes_and_bots_are_killed() -> Result<()> {
     const BEFORE: usize = 80;
     const ALL: usize = 100;
-    let mut cluster = TestCluster::start(Setup::nodes(3).toml(ALLOWS_HERE)).await?;
-    let (webhook, silent) = (Webhook::open().await?, Webhook::open().await?);
+    let mut cluster = TestCluster::start(Setup::nodes(3).toml(ALLOW_LOOPBACK)).await?;
+    let (webhook, silent) = (Webhook::bind().await?, Webhook::bind().await?);
     let mut names = (0..).map(|number| format!("dead-{number}"));
     let dead = names.find(|name| cluster.shard_of(name) == cluster.shard_of("bot"));
     let dead = dead.context("no name")?;
-    hook(&cluster, &dead, &silent.url(HERE)?).await?;
-    account(&cluster, "webhook bot --off", cli::OK).await?;
-    let mut people = Vec::new();
+    set_webhook(&cluster, &dead, &silent.url(LOOPBACK_URL)?).await?;
+    run_account_command(&cluster, "webhook bot --off", cli::OK).await?;
+    let mut users = Vec::new();
     for user in [ANN, BOB] {
         let client = listen(&cluster, &cluster.add_device(user, "phone").await?)?;
-        count(&client, &dead, 0..1).await?;
-        count(&client, "bot", 0..BEFORE).await?;
-        people.push((user, client));
+        send_numbers(&client, &dead, 0..1).await?;
+        send_numbers(&client, "bot", 0..BEFORE).await?;
+        users.push((user, client));
     }
-    let secret = hook(&cluster, "bot", &webhook.url(HERE)?).await?;
-    let (mut bot, mut seen) = (Bot::start(&secret).await?, Seen::default());
+    let secret = set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
+    let (mut bot, mut log) = (Bot::start(&secret).await?, WebhookLog::default());
 
-    for is_answered in [true, false] {
-        let call = seen.next(&webhook).await?;
+    for should_respond in [true, false] {
+        let call = log.next_call(&webhook).await?;
         let (response, leader) = (
-            bot.ask(&call.request).await?,
+            bot.request(&call.request).await?,
             cluster.leader_of("bot").await?,
         );
-        if is_answered {
+        if should_respond {
             let chat = call.messages[0]["chat"]
                 .as_str()
                 .context("no chat")?
                 .to_owned();
-            call.answer("200 OK", &response).await;
+            call.respond("200 OK", &response).await;
             let has_reply = async || Ok((cluster.queued_entries(&chat).await? > 0).then_some(()));
-            until(LIMIT, "the first reply", has_reply).await?;
+            poll_until(STEP_TIMEOUT, "the first reply", has_reply).await?;
         }
         cluster.kill(leader).await?;
         cluster.restart(leader).await?;
     }
-    let call = seen.next(&webhook).await?;
+    let call = log.next_call(&webhook).await?;
     let forged = call.request.replace("\"bot\"", "\"bat\"");
-    ensure!(bot.ask(&forged).await.is_err(), "the bot checks nothing");
+    ensure!(
+        bot.request(&forged).await.is_err(),
+        "the bot checks nothing"
+    );
     bot.process.kill().await?;
     drop(call);
-    for (_, client) in &people {
-        count(client, "bot", BEFORE..ALL).await?;
+    for (_, client) in &users {
+        send_numbers(client, "bot", BEFORE..ALL).await?;
     }
     let bot = Bot::start(&secret).await?;
     tokio::select! {
-        failed = seen.serve(&webhook, &bot) => failed?,
+        failed = log.serve(&webhook, &bot) => failed?,
         done = cluster.wait_queued("bot", 0) => done?,
     }
 
-    for (user, client) in &people {
-        let own = seen.0[*user].iter();
-        let texts: Vec<_> = own.map(|it| it["text"].clone()).collect();
+    for (user, client) in &users {
+        let messages = log.0[*user].iter();
+        let texts: Vec<_> = messages.map(|it| it["text"].clone()).collect();
         let numbers: Vec<_> = (0..ALL).map(|number| number.to_string()).collect();
         ensure!(texts == numbers, "{texts:?}");
         ensure!(cluster.queued_entries(user).await? == ALL as u64);
@@ -331,42 +344,47 @@ async fn the_bot_answers_everything_once_while_nodes_and_programs_die() -> Resul
             ensure!(receive(client).await?.0 == format!("You said: {number}"));
         }
     }
-    ensure!(cluster.queued_entries(&dead).await? == 2 && silent.has_a_connection()?);
-    pass(cluster, &[&secret, "You said"]).await
+    ensure!(cluster.queued_entries(&dead).await? == 2 && silent.has_pending_connection()?);
+    finish(cluster, &[&secret, "You said"]).await
 }
 
 /// Goal: a program that is too slow for 100 messages makes progress. Method: it fails the first call. Senders then see their messages
 /// as read.
 #[tokio::test]
-async fn a_call_after_a_failure_has_fewer_messages() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOWS_HERE)).await?;
-    account(&cluster, "webhook bot --off", cli::OK).await?;
+async fn webhook_batch_shrinks_after_a_failure() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
+    run_account_command(&cluster, "webhook bot --off", cli::OK).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    let ann = Client::connect(cluster.anywhere(&ann).watch())?;
-    let last = count(&ann, "bot", 0..120).await?;
-    let webhook = Webhook::open().await?;
-    hook(&cluster, "bot", &webhook.url(HERE)?).await?;
-    for (wanted, status) in [(100, "504 Slow"), (25, "200 OK"), (95, "204 No Content")] {
+    let ann = Client::connect(cluster.client_options(&ann).watch())?;
+    let last = send_numbers(&ann, "bot", 0..120).await?;
+    let webhook = Webhook::bind().await?;
+    set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
+    for (expected, status) in [(100, "504 Slow"), (25, "200 OK"), (95, "204 No Content")] {
         let call = webhook.next().await?;
-        ensure!(call.messages.len() == wanted, "{}", call.messages.len());
-        call.answer(status, "").await;
+        ensure!(call.messages.len() == expected, "{}", call.messages.len());
+        call.respond(status, "").await;
     }
-    within(LIMIT, "the last tick", ann.wait_status(&last, Status::Read)).await??;
+    with_timeout(
+        STEP_TIMEOUT,
+        "the last tick",
+        ann.wait_status(&last, Status::Read),
+    )
+    .await??;
     cluster.wait_queued("bot", 0).await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Method: the program never answers Ann's first call, and more than a session's usual window of her
 /// messages wait ahead of Bob's.
 #[tokio::test]
-async fn a_stuck_chat_holds_up_no_other_chat_of_a_webhook() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOWS_HERE)).await?;
-    let webhook = Webhook::open().await?;
-    hook(&cluster, "bot", &webhook.url(HERE)?).await?;
+async fn stuck_chat_does_not_block_other_chats_of_a_webhook() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
+    let webhook = Webhook::bind().await?;
+    set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
     let ann = listen(&cluster, &cluster.add_device(ANN, "phone").await?)?;
     let bob = listen(&cluster, &cluster.add_device(BOB, "phone").await?)?;
-    count(&ann, "bot", 0..4_000).await?;
-    count(&bob, "bot", 0..1).await?;
+    send_numbers(&ann, "bot", 0..4_000).await?;
+    send_numbers(&bob, "bot", 0..1).await?;
     let mut stuck = Vec::new();
     let call = loop {
         let call = webhook.next().await?;
@@ -377,29 +395,35 @@ async fn a_stuck_chat_holds_up_no_other_chat_of_a_webhook() -> Result<()> {
         ensure!(stuck.len() < 5, "only Ann's messages come");
     };
     let reply = json!({"replies": [{"message": call.messages[0]["id"], "text": "Hello"}]});
-    call.answer("200 OK", &reply.to_string()).await;
+    call.respond("200 OK", &reply.to_string()).await;
     ensure!(receive(&bob).await?.0 == "Hello");
     ensure!(cluster.queued_entries("bot").await? == 4_001);
-    cluster.pass().await
+    cluster.finish().await
 }
 
 #[tokio::test]
-async fn edits_reactions_and_deletions_name_their_message() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOWS_HERE)).await?;
-    let webhook = Webhook::open().await?;
-    hook(&cluster, "bot", &webhook.url(HERE)?).await?;
+async fn edits_reactions_and_deletions_reference_the_original() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
+    let webhook = Webhook::bind().await?;
+    set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    let anns = roost_client::Accounts::new(cluster.local.client_urls())?.login(&ann)?;
-    let group = anns.create_group("Team", vec!["bot".into()]).await?.group;
+    let ann_account = roost_client::Accounts::new(cluster.local.client_urls())?.login(&ann)?;
+    let group = ann_account
+        .create_group("Team", vec!["bot".into()])
+        .await?
+        .group;
     let ann = listen(&cluster, &ann)?;
     let next = async || {
         let call = webhook.next().await?;
         let message = call.messages[0].clone();
-        call.answer("200 OK", "").await;
+        call.respond("200 OK", "").await;
         anyhow::Ok(message)
     };
     for to in ["bot", &group] {
-        let place = count(&ann, to, 0..1).await?.place.context("no place")?;
+        let message_ref = send_numbers(&ann, to, 0..1)
+            .await?
+            .message_ref
+            .context("no place")?;
         let original = next().await?;
         for relation in [Relation::Edit, Relation::Reaction, Relation::Deletion] {
             let body = if relation == Relation::Deletion {
@@ -407,26 +431,26 @@ async fn edits_reactions_and_deletions_name_their_message() -> Result<()> {
             } else {
                 "x"
             };
-            ann.send(to, body, about(relation, ANN, place))
+            ann.send(to, body, relating_to(relation, ANN, message_ref))
                 .await?
                 .await?;
             let message = next().await?;
             ensure!(message["relates_to"]["id"] == original["id"], "{message}");
         }
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: a user cannot stop a bot by making it write to a large group. Method: the first reply there uses up the rate for two minutes. The
 /// second one is left out, and the reply to another chat is sent.
 #[tokio::test]
-async fn an_expensive_group_holds_up_no_other_chat() -> Result<()> {
-    let mut cluster = TestCluster::prepare(Setup::nodes(1).toml(ALLOWS_HERE), |config| config)?;
+async fn expensive_group_does_not_block_other_chats() -> Result<()> {
+    let mut cluster = TestCluster::prepare(Setup::nodes(1).toml(ALLOW_LOOPBACK), |config| config)?;
     let env = &mut cluster.local.node_mut(1).overrides_mut().env;
     env.insert("ROOST_SESSION__BYTES_PER_SECOND".into(), "1000".into());
     cluster.restart(1).await?;
-    let webhook = Webhook::open().await?;
-    hook(&cluster, "bot", &webhook.url(HERE)?).await?;
+    let webhook = Webhook::bind().await?;
+    set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
     let mut members = vec!["bot".to_owned()];
     for number in 0..15 {
         members.push(
@@ -437,18 +461,18 @@ async fn an_expensive_group_holds_up_no_other_chat() -> Result<()> {
         );
     }
     let ann = cluster.add_device(ANN, "phone").await?;
-    let anns = roost_client::Accounts::new(cluster.local.client_urls())?.login(&ann)?;
-    let group = anns.create_group("Crowd", members).await?.group;
+    let ann_account = roost_client::Accounts::new(cluster.local.client_urls())?.login(&ann)?;
+    let group = ann_account.create_group("Crowd", members).await?.group;
     let ann = listen(&cluster, &ann)?;
     for (to, texts) in [
         (&*group, ["x".repeat(8_000), "y".into()].to_vec()),
         ("bot", vec!["Hello".into()]),
     ] {
-        count(&ann, to, 0..1).await?;
+        send_numbers(&ann, to, 0..1).await?;
         let call = webhook.next().await?;
         let reply = |text| json!({"message": call.messages[0]["id"], "text": text});
         let response = json!({"replies": texts.iter().map(reply).collect::<Vec<_>>()});
-        call.answer("200 OK", &response.to_string()).await;
+        call.respond("200 OK", &response.to_string()).await;
     }
     while receive(&ann).await?.0 != "Hello" {}
     ensure!(
@@ -457,36 +481,39 @@ async fn an_expensive_group_holds_up_no_other_chat() -> Result<()> {
             .await?
             == Some(1.0)
     );
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: a webhook reaches no private host that the settings do not name: not by its address, by a name, or by a redirect.
 #[tokio::test]
-async fn a_webhook_stays_out_of_the_private_network() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOWS_HERE)).await?;
-    let (webhook, inner) = (Webhook::open().await?, Webhook::open().await?);
-    for begin in ["http://localhost", "https://127.0.0.2", "https://[::1]"] {
-        let words = format!("webhook bot {}", inner.url(begin)?);
-        account(&cluster, &words, cli::REJECTED).await?;
+async fn webhook_cannot_reach_private_hosts() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(1).toml(ALLOW_LOOPBACK)).await?;
+    let (webhook, internal) = (Webhook::bind().await?, Webhook::bind().await?);
+    for scheme_and_host in ["http://localhost", "https://127.0.0.2", "https://[::1]"] {
+        let args = format!("webhook bot {}", internal.url(scheme_and_host)?);
+        run_account_command(&cluster, &args, cli::REJECTED).await?;
     }
-    hook(&cluster, "bot", &inner.url("https://localhost")?).await?;
+    set_webhook(&cluster, "bot", &internal.url("https://localhost")?).await?;
     let ann = listen(&cluster, &cluster.add_device(ANN, "phone").await?)?;
-    count(&ann, "bot", 0..1).await?;
+    send_numbers(&ann, "bot", 0..1).await?;
     let has_failed = async || Ok(cluster.log(1)?.find("needs https:// and a public address"));
-    until(LIMIT, "the rejection of the name", has_failed).await?;
+    poll_until(STEP_TIMEOUT, "the rejection of the name", has_failed).await?;
 
-    hook(&cluster, "bot", &webhook.url(HERE)?).await?;
-    let redirect = format!("307 Moved\r\nlocation: {}", inner.url("http://localhost")?);
-    webhook.next().await?.answer(&redirect, "").await;
+    set_webhook(&cluster, "bot", &webhook.url(LOOPBACK_URL)?).await?;
+    let redirect = format!(
+        "307 Moved\r\nlocation: {}",
+        internal.url("http://localhost")?
+    );
+    webhook.next().await?.respond(&redirect, "").await;
     webhook.next().await?;
-    ensure!(!inner.has_a_connection()?);
-    cluster.pass().await
+    ensure!(!internal.has_pending_connection()?);
+    cluster.finish().await
 }
 
 #[test]
-fn the_readme_prints_the_bot_that_is_tested() -> Result<()> {
-    let bot = std::fs::read_to_string(project().join(BOT_FILE))?;
-    let readme = std::fs::read_to_string(project().join("README.md"))?;
+fn readme_contains_the_tested_bot() -> Result<()> {
+    let bot = std::fs::read_to_string(project_root().join(BOT_FILE))?;
+    let readme = std::fs::read_to_string(project_root().join("README.md"))?;
     ensure!(readme.contains(&format!("```python\n{bot}```")));
     ensure!(bot.lines().count() <= 10);
     Ok(())

@@ -2,17 +2,17 @@
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::{Client, Code, SendOptions};
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Gives node 1 these settings, and waits until its log has this text.
 async fn reload(cluster: &mut TestCluster, toml: &str, logged: &str) -> Result<()> {
     let node = cluster.local.node_mut(1);
     toml.clone_into(&mut node.overrides_mut().toml);
     node.reload()?;
-    until(LIMIT, logged, async || {
+    poll_until(STEP_TIMEOUT, logged, async || {
         Ok(cluster.log(1)?.contains(logged).then_some(()))
     })
     .await
@@ -21,17 +21,17 @@ async fn reload(cluster: &mut TestCluster, toml: &str, logged: &str) -> Result<(
 /// Goal: limits, rates and the log's filter change for a session that is open, a file with an error changes nothing, and the operator hears
 /// what needs a restart.
 #[tokio::test]
-async fn sighup_changes_limits_as_a_whole_or_not_at_all() -> Result<()> {
+async fn sighup_reloads_settings_atomically() -> Result<()> {
     let mut cluster = TestCluster::prepare(Setup::nodes(1).shards(2), |config| config)?;
     // These would override the file.
     cluster.local.node_mut(1).overrides_mut().env.clear();
     cluster.restart(1).await?;
-    let ann = Client::connect(cluster.anywhere(&cluster.add_device(ANN, "phone").await?))?;
+    let ann = Client::connect(cluster.client_options(&cluster.add_device(ANN, "phone").await?))?;
     cluster.add_device(BOB, "phone").await?;
     let rejection = async |to| {
         let sent = async { ann.send(to, "x", SendOptions::default()).await?.await };
         anyhow::Ok(
-            within(LIMIT, "an answer", sent)
+            with_timeout(STEP_TIMEOUT, "an answer", sent)
                 .await??
                 .error
                 .map(|error| error.code),
@@ -64,22 +64,25 @@ async fn sighup_changes_limits_as_a_whole_or_not_at_all() -> Result<()> {
         "a part of rejected settings applies"
     );
 
-    let waits = "only with a restart: raft.election_timeout_ms";
+    let restart_warning = "only with a restart: raft.election_timeout_ms";
     reload(
         &mut cluster,
-        &format!("{full}[raft]\nelection_ms = 300"),
-        waits,
+        &format!("{full}[raft]\nelection_timeout_ms = 300"),
+        restart_warning,
     )
     .await?;
     ensure!(rejection(BOB).await? == Some(Code::QueueFull));
     let warnings = cluster.admin()?.status().await?.warnings;
-    ensure!(warnings.iter().any(|it| it.contains(waits)), "{warnings:?}");
+    ensure!(
+        warnings.iter().any(|it| it.contains(restart_warning)),
+        "{warnings:?}"
+    );
 
     let slow = "[session]\nmessages_per_second = 1\n[log]\nfilter = 'info,openraft=off,h2=debug'";
     reload(&mut cluster, slow, "no longer sets queue.entries_max").await?;
     let slow = format!("{slow}\n[queue]\nentries_max = 10000");
     reload(&mut cluster, &slow, "session.messages_per_second").await?;
-    until(LIMIT, "the lower rate", async || {
+    poll_until(STEP_TIMEOUT, "the lower rate", async || {
         ensure!(rejection(BOB).await?.is_none());
         Ok(cluster
             .metric(1, "roost_session_limited_sends_total")
@@ -87,19 +90,21 @@ async fn sighup_changes_limits_as_a_whole_or_not_at_all() -> Result<()> {
             .filter(|sends| *sends > 0.0))
     })
     .await?;
-    until(LIMIT, "the new filter", async || {
+    poll_until(STEP_TIMEOUT, "the new filter", async || {
         Ok(cluster.log(1)?.contains("DEBUG").then_some(()))
     })
     .await?;
     ensure!(cluster.admin()?.status().await?.warnings.is_empty());
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// Goal: a member and a new node with another number of shards or replicas end with an error, and the new one does not join. Without
 /// these settings, both run.
 #[tokio::test]
-async fn the_numbers_of_shards_and_replicas_cannot_change() -> Result<()> {
-    let mut cluster = TestCluster::prepare(Setup::nodes(2).shards(2), |config| config.founders(1))?;
+async fn shard_count_and_replication_factor_are_immutable() -> Result<()> {
+    let mut cluster = TestCluster::prepare(Setup::nodes(2).shards(2), |config| {
+        config.bootstrap_nodes(1)
+    })?;
     cluster.restart(1).await?;
     for (k, setting, error) in [
         (
@@ -123,7 +128,12 @@ async fn the_numbers_of_shards_and_replicas_cannot_change() -> Result<()> {
         }
         node.overrides_mut().toml = format!("[cluster]\n{setting}");
         node.start()?;
-        ensure!(within(LIMIT, "the node ends", node.wait()).await??.code() == Some(cli::USAGE));
+        ensure!(
+            with_timeout(STEP_TIMEOUT, "the node ends", node.wait())
+                .await??
+                .code()
+                == Some(cli::USAGE)
+        );
         ensure!(cluster.log(k)?.contains(error), "{}", cluster.log(k)?);
     }
     for k in [1, 2] {
@@ -131,5 +141,5 @@ async fn the_numbers_of_shards_and_replicas_cannot_change() -> Result<()> {
             .clone_into(&mut cluster.local.node_mut(k).overrides_mut().toml);
         cluster.restart(k).await?;
     }
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -4,22 +4,22 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::within;
+use roost_chaos_tests::test_cluster::with_timeout;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Child;
 
-use crate::LIMIT;
+use crate::STEP_TIMEOUT;
 use crate::command_line::column;
 use crate::dev::{DevOutput, start_with_output};
 
 // A server sends PINs only to numbers that a country can have.
 const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
-const ANNS_NEXT: &str = "+4915100000003";
+const ANN_NEW_NUMBER: &str = "+4915100000003";
 
 /// Nearly as many as a picture may have.
-const PICTURE_BYTES: usize = 64_000;
+const AVATAR_BYTES: usize = 64_000;
 
 /// A `roost dev --tls` with one node, and the commands of people on the same host.
 struct Dev {
@@ -34,12 +34,12 @@ impl Dev {
         let directory = tempfile::tempdir()?;
         let data_dir: PathBuf = directory.path().join("dev");
         let base_port = roost_local::free_base_port(1)?;
-        let more = ["--tls", "--nodes", "1", "--shards", "4"];
-        let (process, output) = start_with_output(&data_dir, base_port, &more).await?;
+        let extra_args = ["--tls", "--nodes", "1", "--shards", "4"];
+        let (process, output) = start_with_output(&data_dir, base_port, &extra_args).await?;
         let servers = [format!("127.0.0.1:{}", base_port + 1)];
         let admin = [format!("127.0.0.1:{}", base_port + 251)];
         let token = data_dir.join("admin.token");
-        let cli = Cli::at(&servers, &admin, directory.path(), token)?;
+        let cli = Cli::from_servers(&servers, &admin, directory.path(), token)?;
         Ok(Self {
             cli: cli.ca(data_dir.join("tls.crt")),
             output,
@@ -49,22 +49,22 @@ impl Dev {
     }
 
     /// Runs `roost register` with these arguments, and enters a wrong PIN and then the right one.
-    async fn register(&mut self, phone: &str, words: &[&str]) -> Result<()> {
-        let words = [&["register"], words].concat();
-        let (mut keys, register) = self.cli.start_with_input(&words)?;
+    async fn register(&mut self, phone: &str, args: &[&str]) -> Result<()> {
+        let args = [&["register"], args].concat();
+        let (mut stdin, register) = self.cli.start_with_input(&args)?;
         let pin = self.pin_sent_to(phone).await?;
         let wrong = if pin.starts_with('0') { "1" } else { "0" };
-        let responses = format!("{wrong}{}\n{pin}\n", &pin[1..]);
-        keys.write_all(responses.as_bytes()).await?;
-        register.finish(LIMIT).await
+        let input = format!("{wrong}{}\n{pin}\n", &pin[1..]);
+        stdin.write_all(input.as_bytes()).await?;
+        register.finish(STEP_TIMEOUT).await
     }
 
     /// Reads the PIN from the line that `roost dev` prints for a text message: "text message to PHONE: PIN ...".
     async fn pin_sent_to(&mut self, phone: &str) -> Result<String> {
-        let begin = format!("text message to {phone}: ");
+        let prefix = format!("text message to {phone}: ");
         let read = async {
             while let Some(line) = self.output.next_line().await? {
-                if let Some(text) = line.strip_prefix(&begin) {
+                if let Some(text) = line.strip_prefix(&prefix) {
                     let pin = text.split(' ').next().unwrap_or_default();
                     ensure!(!pin.is_empty(), "no PIN in {line:?}");
                     return Ok(pin.to_owned());
@@ -72,8 +72,8 @@ impl Dev {
             }
             anyhow::bail!("roost dev has ended")
         };
-        let pin = within(LIMIT, "a text message", read).await?;
-        pin.with_context(|| begin)
+        let pin = with_timeout(STEP_TIMEOUT, "a text message", read).await?;
+        pin.with_context(|| prefix)
     }
 
     /// Sends a message, and expects this exit code.
@@ -86,8 +86,8 @@ impl Dev {
     /// Expects that this is the next message to the user.
     async fn receive(&self, user: &str, text: &str) -> Result<()> {
         let listen = ["listen", "--as", user, "--count", "1", "--json"];
-        let came = self.cli.run(&listen).await?.expect(cli::OK)?.json()?;
-        ensure!(column(&came, "body") == [text], "{came:?}");
+        let received = self.cli.run(&listen).await?.expect(cli::OK)?.json()?;
+        ensure!(column(&received, "body") == [text], "{received:?}");
         Ok(())
     }
 
@@ -99,7 +99,7 @@ impl Dev {
 /// Goal: the quick tour of README.md works, from nothing to the first message. Method: its commands. One number is written as
 /// people do, and each PIN is entered wrongly once.
 #[tokio::test]
-async fn two_people_sign_up_and_talk() -> Result<()> {
+async fn two_users_sign_up_and_chat() -> Result<()> {
     let mut dev = Dev::start().await?;
     dev.register(ANN, &["+49 (151) 0000-0001", "--device", "phone"])
         .await?;
@@ -114,32 +114,30 @@ async fn two_people_sign_up_and_talk() -> Result<()> {
 /// Ann, and gets only what she sends after that. Ann changes her number, to which her contacts, her profile and the blocked users
 /// move, and leaves.
 #[tokio::test]
-async fn a_person_manages_an_account() -> Result<()> {
+async fn user_manages_account_without_an_administrator() -> Result<()> {
     let mut dev = Dev::start().await?;
     dev.register(ANN, &[ANN, "--device", "phone"]).await?;
     dev.register(BOB, &[BOB, "--device", "phone"]).await?;
     let phone = format!("{ANN}/phone");
-    let picture = dev.directory.path().join("ann.png");
+    let avatar = dev.directory.path().join("ann.png");
     let mut png = b"\x89PNG".to_vec();
-    png.resize(PICTURE_BYTES, 0);
-    std::fs::write(&picture, png)?;
-    let picture = picture.to_string_lossy();
+    png.resize(AVATAR_BYTES, 0);
+    std::fs::write(&avatar, png)?;
+    let avatar = avatar.to_string_lossy();
 
-    let shown = dev.cli.run(&["device", "link", "--as", ANN]).await?;
-    let link = shown.expect(cli::OK)?.stdout;
-    for words in [
+    let output = dev.cli.run(&["device", "link", "--as", ANN]).await?;
+    let link = output.expect(cli::OK)?.stdout;
+    for args in [
         &["device", "link", link.trim(), "--device", "tablet"][..],
         &["device", "rename", "--as", &phone, "tablet", "desk"],
         &["device", "list", "--as", &format!("{ANN}/desk")],
         &["device", "remove", "--as", &phone, "desk"],
         &["block", "--as", ANN, "news"],
         &["contact", "add", "--as", ANN, BOB, "--name", "Bob"],
-        &[
-            "profile", "--as", ANN, "--name", "Ann", "--avatar", &picture,
-        ],
+        &["profile", "--as", ANN, "--name", "Ann", "--avatar", &avatar],
         &["block", "--as", BOB, ANN],
     ] {
-        dev.cli.run(words).await?.expect(cli::OK)?;
+        dev.cli.run(args).await?.expect(cli::OK)?;
     }
 
     dev.send(ANN, BOB, "unwanted", cli::OK).await?;
@@ -148,24 +146,25 @@ async fn a_person_manages_an_account() -> Result<()> {
     dev.send(ANN, BOB, "wanted", cli::OK).await?;
     dev.receive(BOB, "wanted").await?;
 
-    let change = [ANNS_NEXT, "--device", "phone", "--from", ANN];
-    dev.register(ANNS_NEXT, &change).await?;
-    let blocked = dev.cli.run(&["block", "--as", ANNS_NEXT]).await?;
+    let change = [ANN_NEW_NUMBER, "--device", "phone", "--from", ANN];
+    dev.register(ANN_NEW_NUMBER, &change).await?;
+    let blocked = dev.cli.run(&["block", "--as", ANN_NEW_NUMBER]).await?;
     ensure!(blocked.expect(cli::OK)?.stdout == "news\n");
-    let contacts = ["contact", "list", "--as", ANNS_NEXT];
+    let contacts = ["contact", "list", "--as", ANN_NEW_NUMBER];
     let contacts = dev.cli.run(&contacts).await?.expect(cli::OK)?.stdout;
     ensure!(contacts == format!("{BOB}\tBob\t-\t-\n"), "{contacts}");
-    let profile = ["profile", "--as", BOB, ANNS_NEXT];
+    let profile = ["profile", "--as", BOB, ANN_NEW_NUMBER];
     let profile = dev.cli.run(&profile).await?.expect(cli::OK)?.stdout;
     ensure!(
-        profile == format!("Ann\t{PICTURE_BYTES} bytes of picture\n"),
+        profile == format!("Ann\t{AVATAR_BYTES} bytes of picture\n"),
         "{profile}"
     );
     dev.send(BOB, ANN, "hello", cli::REJECTED).await?;
-    dev.send(BOB, ANNS_NEXT, "hello", cli::OK).await?;
+    dev.send(BOB, ANN_NEW_NUMBER, "hello", cli::OK).await?;
 
-    let leave = ["unregister", ANNS_NEXT];
+    let leave = ["unregister", ANN_NEW_NUMBER];
     dev.cli.run(&leave).await?.expect(cli::OK)?;
-    dev.send(BOB, ANNS_NEXT, "hello", cli::REJECTED).await?;
+    dev.send(BOB, ANN_NEW_NUMBER, "hello", cli::REJECTED)
+        .await?;
     dev.stop().await
 }

@@ -3,23 +3,23 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::recording_client::{Witness, drained};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_client::Credentials;
 use tokio::sync::watch;
 
 use crate::file_search::random_bodies;
-use crate::{ANN, LIMIT};
+use crate::{ANN, STEP_TIMEOUT};
 
 /// With the meta shard each node leads three shards, so each leads the shard of some user.
 const SHARDS: u32 = 8;
 /// After a failed handover, a leadership is not handed over again for a minute.
-const LEADS_WITHIN: Duration = Duration::from_secs(90);
-const AWAY: u16 = 3;
+const LEADERSHIP_TIMEOUT: Duration = Duration::from_secs(90);
+const OFFLINE_NODE: u16 = 3;
 const BODY_BYTES: usize = 4 << 10;
 /// The queue of a single user has 192 MiB, most of its shard's state ...
-const HOARD: usize = 6144;
-const HOARD_BODY_BYTES: usize = 32 << 10;
+const BACKLOG_MESSAGES: usize = 6144;
+const BACKLOG_BODY_BYTES: usize = 32 << 10;
 /// ... and more than a node may ever have in memory, including its usual memory.
 const MEMORY_KIB_MAX: u64 = 160 << 10;
 /// Log entries are purged after 30 s, and a snapshot may take 15 s, which is enough for the hoard at this rate. The bound of a
@@ -40,8 +40,8 @@ bytes_max = 536870912
 /// measures the memory of all three nodes. Then each other node is killed in turn, so that this node must vote and lead.
 /// Every user receives every message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_away_for_longer_than_the_log_comes_back_by_snapshot() -> Result<()> {
-    let setup = Setup::nodes(3).shards(SHARDS).alone().toml(SETTINGS);
+async fn node_catches_up_by_snapshot_after_log_purge() -> Result<()> {
+    let setup = Setup::nodes(3).shards(SHARDS).exclusive().toml(SETTINGS);
     let mut cluster = TestCluster::start(setup).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
     let mut users = Vec::new();
@@ -52,99 +52,110 @@ async fn a_node_away_for_longer_than_the_log_comes_back_by_snapshot() -> Result<
         users.push(cluster.add_device(&user, "phone").await?);
     }
     // No traffic to the user with the large queue, so that its shard's log cannot be purged before the snapshot is complete.
-    let hoarder = users.pop().context("there are no users")?;
-    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
-    let mut sent = to_all(&sender, &users, "before", &random_bodies(20, BODY_BYTES)).await?;
+    let backlog_user = users.pop().context("there are no users")?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
+    let mut sent = send_to_all(&sender, &users, "before", &random_bodies(20, BODY_BYTES)).await?;
 
-    cluster.kill(AWAY).await?;
-    let hoard = random_bodies(HOARD, HOARD_BODY_BYTES);
-    let hoarded = sender.send_all(&hoarder.user, "hoard", &hoard, LIMIT);
-    hoarded.await?;
-    drop(hoard);
-    sent += to_all(&sender, &users, "away", &random_bodies(20, BODY_BYTES)).await?;
-    for k in (1..=3).filter(|k| *k != AWAY) {
-        until(LIMIT, "the logs are purged", async || {
-            let kept = cluster.metric(k, "roost_raft_log_bytes").await?;
-            Ok(kept
-                .is_some_and(|kept| kept < BODY_BYTES as f64)
+    cluster.kill(OFFLINE_NODE).await?;
+    let backlog = random_bodies(BACKLOG_MESSAGES, BACKLOG_BODY_BYTES);
+    let backlog_sent = sender.send_all(&backlog_user.user, "hoard", &backlog, STEP_TIMEOUT);
+    backlog_sent.await?;
+    drop(backlog);
+    sent += send_to_all(&sender, &users, "away", &random_bodies(20, BODY_BYTES)).await?;
+    for k in (1..=3).filter(|k| *k != OFFLINE_NODE) {
+        poll_until(STEP_TIMEOUT, "the logs are purged", async || {
+            let log_bytes = cluster.metric(k, "roost_raft_log_bytes").await?;
+            Ok(log_bytes
+                .is_some_and(|log_bytes| log_bytes < BODY_BYTES as f64)
                 .then_some(()))
         })
         .await?;
     }
 
-    let back = watch::Sender::new(false);
+    let has_rejoined = watch::Sender::new(false);
     let traffic = async {
         let mut sent = 0;
-        let few = random_bodies(10, BODY_BYTES);
+        let bodies = random_bodies(10, BODY_BYTES);
         for round in 0.. {
-            sent += to_all(&sender, &users, &format!("returning-{round}"), &few).await?;
-            if *back.borrow() {
+            sent += send_to_all(&sender, &users, &format!("returning-{round}"), &bodies).await?;
+            if *has_rejoined.borrow() {
                 break;
             }
         }
         anyhow::Ok(sent)
     };
-    let returns = async {
-        cluster.restart(AWAY).await?;
-        caught_up(&cluster).await?;
-        back.send_replace(true);
+    let rejoin = async {
+        cluster.restart(OFFLINE_NODE).await?;
+        wait_for_catch_up(&cluster).await?;
+        has_rejoined.send_replace(true);
         anyhow::Ok(())
     };
-    let both = within(LIMIT, "the return", async {
-        futures::try_join!(traffic, returns)
+    let both = with_timeout(STEP_TIMEOUT, "the return", async {
+        futures::try_join!(traffic, rejoin)
     });
     sent += both.await??.0;
-    came_by_snapshot(&cluster).await?;
-    drain(&cluster, &hoarder, HOARD).await?;
+    check_snapshot_catch_up(&cluster).await?;
+    drain(&cluster, &backlog_user, BACKLOG_MESSAGES).await?;
 
-    until(
-        LEADS_WITHIN,
+    poll_until(
+        LEADERSHIP_TIMEOUT,
         "the node that was away leads again",
-        async || Ok((led_by(&cluster, AWAY, &users).await? > 0).then_some(())),
+        async || Ok((count_led_shards(&cluster, OFFLINE_NODE, &users).await? > 0).then_some(())),
     )
     .await?;
     let mut led = 0;
-    let few = random_bodies(20, BODY_BYTES);
-    for victim in (1..=3).filter(|k| *k != AWAY) {
+    let bodies = random_bodies(20, BODY_BYTES);
+    for victim in (1..=3).filter(|k| *k != OFFLINE_NODE) {
         cluster.kill(victim).await?;
-        sent += to_all(&sender, &users, &format!("without-{victim}"), &few).await?;
-        led += led_by(&cluster, AWAY, &users).await?;
+        sent += send_to_all(&sender, &users, &format!("without-{victim}"), &bodies).await?;
+        led += count_led_shards(&cluster, OFFLINE_NODE, &users).await?;
         cluster.restart(victim).await?;
-        caught_up(&cluster).await?;
+        wait_for_catch_up(&cluster).await?;
     }
     ensure!(
         led > 0,
-        "node {AWAY} led no shard while another node was dead"
+        "node {OFFLINE_NODE} led no shard while another node was dead"
     );
-    let each = sent / users.len();
+    let per_user = sent / users.len();
     for user in &users {
-        drain(&cluster, user, each).await?;
+        drain(&cluster, user, per_user).await?;
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Checks that every replica of the node has installed a snapshot, one with the large queue, and that no node had it in
 /// memory.
-async fn came_by_snapshot(cluster: &TestCluster) -> Result<()> {
-    let counted = async |name| anyhow::Ok(cluster.metric(AWAY, name).await?.unwrap_or_default());
+async fn check_snapshot_catch_up(cluster: &TestCluster) -> Result<()> {
+    let counter = async |name| {
+        anyhow::Ok(
+            cluster
+                .metric(OFFLINE_NODE, name)
+                .await?
+                .unwrap_or_default(),
+        )
+    };
     // A replica that is only a few entries behind counts as caught up, but may still be installing its snapshot.
-    let all_installed = until(LIMIT, "all shards have come by snapshot", async || {
-        let installed = counted("roost_raft_installed_snapshots_total").await?;
-        Ok((installed >= f64::from(SHARDS)).then_some(installed))
-    });
+    let all_installed = poll_until(
+        STEP_TIMEOUT,
+        "all shards have come by snapshot",
+        async || {
+            let installed = counter("roost_raft_installed_snapshots_total").await?;
+            Ok((installed >= f64::from(SHARDS)).then_some(installed))
+        },
+    );
     let installed = all_installed.await?;
-    let came = counted("roost_raft_received_snapshot_bytes_total").await?;
-    println!("node {AWAY} installed {installed} snapshots, of {came} bytes");
+    let received_bytes = counter("roost_raft_received_snapshot_bytes_total").await?;
+    println!("node {OFFLINE_NODE} installed {installed} snapshots, of {received_bytes} bytes");
     ensure!(
-        came >= (HOARD * HOARD_BODY_BYTES) as f64,
-        "node {AWAY} did not catch up by snapshot: {came} bytes"
+        received_bytes >= (BACKLOG_MESSAGES * BACKLOG_BODY_BYTES) as f64,
+        "node {OFFLINE_NODE} did not catch up by snapshot: {received_bytes} bytes"
     );
     for k in 1..=3 {
-        let highest = cluster.highest_memory_kib(k)?;
-        println!("node {k} had {highest} KiB in memory at most");
+        let peak_kib = cluster.peak_memory_kib(k)?;
+        println!("node {k} had {peak_kib} KiB in memory at most");
         ensure!(
-            highest <= MEMORY_KIB_MAX,
-            "node {k} had {highest} KiB in memory"
+            peak_kib <= MEMORY_KIB_MAX,
+            "node {k} had {peak_kib} KiB in memory"
         );
     }
     Ok(())
@@ -152,15 +163,25 @@ async fn came_by_snapshot(cluster: &TestCluster) -> Result<()> {
 
 /// Receives everything in a user's queue through the node that was down.
 async fn drain(cluster: &TestCluster, user: &Credentials, count: usize) -> Result<()> {
-    let listener = Witness::listen(&cluster.history, cluster.through(AWAY, user), None)?;
-    let deliveries = listener.receive(count, LIMIT).await?;
-    listener.ack(deliveries[count - 1].cursor(), LIMIT).await?;
-    drained(&cluster.history, user);
+    let listener = RecordingClient::listen(
+        &cluster.history,
+        cluster.client_options_via(OFFLINE_NODE, user),
+        None,
+    )?;
+    let deliveries = listener.receive(count, STEP_TIMEOUT).await?;
+    listener
+        .ack(deliveries[count - 1].cursor(), STEP_TIMEOUT)
+        .await?;
+    record_drained(&cluster.history, user);
     Ok(())
 }
 
 /// Number of these users' shards that a node leads.
-async fn led_by(cluster: &TestCluster, node: u16, users: &[Credentials]) -> Result<usize> {
+async fn count_led_shards(
+    cluster: &TestCluster,
+    node: u16,
+    users: &[Credentials],
+) -> Result<usize> {
     let mut led = 0;
     for user in users {
         led += usize::from(cluster.leader_of(&user.user).await? == node);
@@ -169,28 +190,28 @@ async fn led_by(cluster: &TestCluster, node: u16, users: &[Credentials]) -> Resu
 }
 
 /// Sends the same messages to each user, and returns their total number.
-async fn to_all(
-    sender: &Witness,
+async fn send_to_all(
+    sender: &RecordingClient,
     users: &[Credentials],
     name: &str,
     bodies: &[Vec<u8>],
 ) -> Result<usize> {
     let all = users
         .iter()
-        .map(|user| sender.send_all(&user.user, name, bodies, LIMIT));
+        .map(|user| sender.send_all(&user.user, name, bodies, STEP_TIMEOUT));
     futures::future::try_join_all(all).await?;
     Ok(bodies.len() * users.len())
 }
 
 /// Waits until every shard has a leader and three replicas, and none is far behind.
-async fn caught_up(cluster: &TestCluster) -> Result<()> {
+async fn wait_for_catch_up(cluster: &TestCluster) -> Result<()> {
     const LAG_MAX: u64 = 20;
-    until(
+    poll_until(
         Duration::from_secs(30),
         "every replica has caught up",
         async || {
             let status = cluster.admin()?.status().await?;
-            let near = status.shards.iter().all(|shard| {
+            let is_caught_up = status.shards.iter().all(|shard| {
                 let replicas = &shard.replicas;
                 !shard.leader.is_empty()
                     && replicas.len() == 3
@@ -199,7 +220,7 @@ async fn caught_up(cluster: &TestCluster) -> Result<()> {
                             && ["leader", "follower"].contains(&&*replica.role)
                     })
             });
-            Ok(near.then_some(()))
+            Ok(is_caught_up.then_some(()))
         },
     )
     .await

@@ -2,15 +2,15 @@
 
 use anyhow::{Context as _, Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::until;
+use roost_chaos_tests::test_cluster::poll_until;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::command_line::{column, one_clear_line, stage};
-use crate::{ANN, BOB, LIMIT};
+use crate::command_line::{column, expect_one_error_line, start_with_users};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Number of queued entries in the whole cluster, from `status --json`.
-async fn waiting(cli: &Cli) -> Result<u64> {
+async fn queued_entries(cli: &Cli) -> Result<u64> {
     let output = cli.run(&["status", "--json"]).await?.expect(cli::OK)?;
     let status: Value = serde_json::from_str(&output.stdout)?;
     let entries = status["queues"]["entries"].as_u64();
@@ -21,43 +21,43 @@ async fn waiting(cli: &Cli) -> Result<u64> {
 /// --no-ack` with `--count` and one until Ctrl-C print the same entries and leave them queued. Then a plain `listen` gets
 /// them again, and the queue is empty.
 #[tokio::test]
-async fn listening_without_ack_leaves_everything() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn listen_no_ack_leaves_entries_queued() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let send = ["send", "--as", ANN, "--to", BOB];
     cli.run_with_input(&send, b"one\ntwo\nthree\n")
         .await?
         .expect(cli::OK)?;
-    let look = ["listen", "--as", BOB, "--no-ack", "--json", "--count", "3"];
-    let first = cli.run(&look).await?.expect(cli::OK)?.json()?;
+    let peek = ["listen", "--as", BOB, "--no-ack", "--json", "--count", "3"];
+    let first = cli.run(&peek).await?.expect(cli::OK)?.json()?;
     ensure!(
         column(&first, "body") == ["one", "two", "three"],
         "{first:?}"
     );
 
-    let mut looking = cli.start(&["listen", "--as", BOB, "--no-ack", "--json"])?;
+    let mut peeking = cli.start(&["listen", "--as", BOB, "--no-ack", "--json"])?;
     let mut second = Vec::new();
     for _ in &first {
-        second.push(looking.json(LIMIT).await?);
+        second.push(peeking.json(STEP_TIMEOUT).await?);
     }
-    looking.interrupt()?;
-    looking.finish(LIMIT).await?;
+    peeking.interrupt()?;
+    peeking.finish(STEP_TIMEOUT).await?;
     ensure!(second == first, "{second:?} after {first:?}");
     ensure!(
         cluster.queued_entries(BOB).await? == 3,
         "an entry was removed"
     );
-    let entries = waiting(&cli).await?;
+    let entries = queued_entries(&cli).await?;
     ensure!(entries == 3, "{entries} entries in the status");
 
     let listen = ["listen", "--as", BOB, "--json", "--count", "3"];
     let third = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     ensure!(third == first, "{third:?} after {first:?}");
     cluster.wait_queued(BOB, 0).await?;
-    until(LIMIT, "a status without entries", async || {
-        Ok((waiting(&cli).await? == 0).then_some(()))
+    poll_until(STEP_TIMEOUT, "a status without entries", async || {
+        Ok((queued_entries(&cli).await? == 0).then_some(()))
     })
     .await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: in `chat`, typed lines arrive and their ticks change, received messages are printed, and Ctrl-C ends it cleanly at
@@ -65,26 +65,26 @@ async fn listening_without_ack_leaves_everything() -> Result<()> {
 /// Bob, who is offline, then listens, then marks them as read. Then a line from Bob, whose `send` waits for *read*, and
 /// SIGINT to Ann's `chat` as soon as it is printed.
 #[tokio::test]
-async fn a_conversation_until_ctrl_c() -> Result<()> {
-    let (cluster, cli) = stage().await?;
-    let (mut keys, mut chat) = cli.start_with_input(&["chat", "--as", ANN, BOB])?;
-    keys.write_all(b"are you there?\n").await?;
-    chat.shows("  #1 ✓", LIMIT).await?;
+async fn chat_shows_receipts_and_exits_cleanly_on_ctrl_c() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
+    let (mut stdin, mut chat) = cli.start_with_input(&["chat", "--as", ANN, BOB])?;
+    stdin.write_all(b"are you there?\n").await?;
+    chat.wait_for_line("  #1 ✓", STEP_TIMEOUT).await?;
     let listen = ["listen", "--as", BOB, "--count", "1", "--json"];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     ensure!(
-        came[0]["body"] == "are you there?" && came[0]["from"] == ANN,
-        "{came:?}"
+        received[0]["body"] == "are you there?" && received[0]["from"] == ANN,
+        "{received:?}"
     );
-    chat.shows("  #1 ✓✓", LIMIT).await?;
-    keys.write_all(b"hello?\n").await?;
-    chat.shows("  #2 ✓", LIMIT).await?;
+    chat.wait_for_line("  #1 ✓✓", STEP_TIMEOUT).await?;
+    stdin.write_all(b"hello?\n").await?;
+    chat.wait_for_line("  #2 ✓", STEP_TIMEOUT).await?;
     let read = ["listen", "--as", BOB, "--count", "1", "--json", "--read"];
-    let came = cli.run(&read).await?.expect(cli::OK)?.json()?;
-    ensure!(came[0]["body"] == "hello?", "{came:?}");
-    chat.shows("  #2 ✓✓ read", LIMIT).await?;
+    let received = cli.run(&read).await?.expect(cli::OK)?.json()?;
+    ensure!(received[0]["body"] == "hello?", "{received:?}");
+    chat.wait_for_line("  #2 ✓✓ read", STEP_TIMEOUT).await?;
 
-    let mut bobs = cli.start(&[
+    let mut bob_send = cli.start(&[
         "send",
         "--as",
         BOB,
@@ -97,64 +97,65 @@ async fn a_conversation_until_ctrl_c() -> Result<()> {
         "60s",
         "--json",
     ])?;
-    chat.shows(&format!("{BOB}: yes"), LIMIT).await?;
+    chat.wait_for_line(&format!("{BOB}: yes"), STEP_TIMEOUT)
+        .await?;
     chat.interrupt()?;
-    chat.finish(LIMIT).await?;
+    chat.finish(STEP_TIMEOUT).await?;
     // Standard input is still open, so SIGINT has ended it.
-    drop(keys);
-    let told = bobs.json(LIMIT).await?;
-    ensure!(told["status"] == "read", "{told}");
-    bobs.finish(LIMIT).await?;
+    drop(stdin);
+    let response = bob_send.json(STEP_TIMEOUT).await?;
+    ensure!(response["status"] == "read", "{response}");
+    bob_send.finish(STEP_TIMEOUT).await?;
     cluster.wait_queued(ANN, 0).await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: a line that was typed before the end of `chat` is sent, or its loss is reported. Method: lines from a pipe, up to
 /// its end and up to `/quit`. Bob gets all of them, and none after `/quit`. Then a line without any server, which gives its
 /// exit code.
 #[tokio::test]
-async fn a_conversation_leaves_no_line_behind() -> Result<()> {
-    let (cluster, cli) = stage().await?;
+async fn chat_sends_all_input_before_exiting() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
     let chat = ["chat", "--as", ANN, BOB];
     for lines in ["one\ntwo\n", "three\nfour\n/quit\nunsaid\n"] {
         let output = cli.run_with_input(&chat, lines.as_bytes()).await?;
-        let shown = output.expect(cli::OK)?.stdout;
+        let stdout = output.expect(cli::OK)?.stdout;
         for tick in ["  #1 ✓", "  #2 ✓"] {
             ensure!(
-                shown.lines().any(|line| line == tick),
-                "no {tick:?} in {shown}"
+                stdout.lines().any(|line| line == tick),
+                "no {tick:?} in {stdout}"
             );
         }
     }
     let listen = ["listen", "--as", BOB, "--count", "4", "--json"];
-    let came = cli.run(&listen).await?.expect(cli::OK)?.json()?;
+    let received = cli.run(&listen).await?.expect(cli::OK)?.json()?;
     ensure!(
-        column(&came, "body") == ["one", "two", "three", "four"],
-        "{came:?}"
+        column(&received, "body") == ["one", "two", "three", "four"],
+        "{received:?}"
     );
     cluster.wait_queued(BOB, 0).await?;
 
-    let nowhere = cli.through("http://127.0.0.1:9");
-    let lost = nowhere.run_with_input(&chat, b"five\n").await?;
-    one_clear_line(&lost.expect(cli::UNAVAILABLE)?)?;
-    cluster.pass().await
+    let unreachable = cli.with_server("http://127.0.0.1:9");
+    let lost = unreachable.run_with_input(&chat, b"five\n").await?;
+    expect_one_error_line(&lost.expect(cli::UNAVAILABLE)?)?;
+    cluster.finish().await
 }
 
 /// Goal: `send` ends with its session, not at the next line, which may come hours later. Method: the device is removed while
 /// standard input is open and silent.
 #[tokio::test]
-async fn send_does_not_wait_for_a_line_that_it_cannot_send() -> Result<()> {
-    let (cluster, cli) = stage().await?;
-    let words = ["send", "--as", ANN, "--to", BOB, "--json"];
-    let (mut lines, mut send) = cli.start_with_input(&words)?;
+async fn send_exits_when_its_session_closes() -> Result<()> {
+    let (cluster, cli) = start_with_users().await?;
+    let args = ["send", "--as", ANN, "--to", BOB, "--json"];
+    let (mut lines, mut send) = cli.start_with_input(&args)?;
     lines.write_all(b"hello\n").await?;
-    let sent = send.json(LIMIT).await?;
+    let sent = send.json(STEP_TIMEOUT).await?;
     ensure!(sent["status"] == "accepted", "{sent}");
     let remove = ["account", "remove", ANN, "--device", "phone"];
     cli.run(&remove).await?.expect(cli::OK)?;
-    until(LIMIT, "the end of send", async || {
-        Ok(send.ended()?.then_some(()))
+    poll_until(STEP_TIMEOUT, "the end of send", async || {
+        Ok(send.has_exited()?.then_some(()))
     })
     .await?;
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -9,18 +9,18 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-const DIRECTORY: &str = "/usr/share/games/fortunes";
-const INSTALL_LIMIT: Duration = Duration::from_secs(120);
+const FORTUNES_DIR: &str = "/usr/share/games/fortunes";
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `count` lines of real text.
 pub(crate) async fn lines(count: usize) -> Result<Vec<String>> {
-    if !Path::new(DIRECTORY).exists() {
-        install().await;
+    if !Path::new(FORTUNES_DIR).exists() {
+        install_fortunes().await;
     }
-    let mut lines = fortunes().unwrap_or_default();
+    let mut lines = fortune_lines().unwrap_or_default();
     if lines.len() < count {
-        println!("no text from {DIRECTORY} (Debian's package `fortunes`): using that of crates");
-        lines = documents(count)?;
+        println!("no text from {FORTUNES_DIR} (Debian's package `fortunes`): using that of crates");
+        lines = readme_lines(count)?;
     }
     lines.truncate(count);
     ensure!(
@@ -32,7 +32,7 @@ pub(crate) async fn lines(count: usize) -> Result<Vec<String>> {
 }
 
 /// Needs root and a package server. A failure is ignored, because the documents can be used instead.
-async fn install() {
+async fn install_fortunes() {
     let mut apt = Command::new("apt-get");
     apt.args(["install", "-y", "-q", "--no-install-recommends", "fortunes"])
         .env("DEBIAN_FRONTEND", "noninteractive")
@@ -40,12 +40,12 @@ async fn install() {
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .kill_on_drop(true);
-    let _ = timeout(INSTALL_LIMIT, apt.status()).await;
+    let _ = timeout(INSTALL_TIMEOUT, apt.status()).await;
 }
 
 /// Lines of the text files, without index files, empty lines and separators.
-fn fortunes() -> Result<Vec<String>> {
-    let mut files: Vec<_> = fs::read_dir(DIRECTORY)
+fn fortune_lines() -> Result<Vec<String>> {
+    let mut files: Vec<_> = fs::read_dir(FORTUNES_DIR)
         .context("fortunes is not installed")?
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.is_file() && path.extension().is_none())
@@ -61,7 +61,7 @@ fn fortunes() -> Result<Vec<String>> {
 }
 
 /// Lines from the documents of the crates in cargo's registry, until there are enough.
-fn documents(count: usize) -> Result<Vec<String>> {
+fn readme_lines(count: usize) -> Result<Vec<String>> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")));
     let sources = home.context("no home directory")?.join("registry/src");
@@ -71,13 +71,13 @@ fn documents(count: usize) -> Result<Vec<String>> {
             .filter_map(|entry| Some(entry.ok()?.path()))
             .collect();
         crates.sort();
-        for document in crates.iter().map(|source| source.join("README.md")) {
+        for readme in crates.iter().map(|source| source.join("README.md")) {
             if lines.len() >= count {
                 return Ok(lines);
             }
-            let text = fs::read_to_string(document).unwrap_or_default();
-            let told = text.lines().filter(|line| !line.trim().is_empty());
-            lines.extend(told.map(str::to_owned));
+            let text = fs::read_to_string(readme).unwrap_or_default();
+            let non_empty = text.lines().filter(|line| !line.trim().is_empty());
+            lines.extend(non_empty.map(str::to_owned));
         }
     }
     Ok(lines)

@@ -6,69 +6,71 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
-use roost_chaos_tests::nemesis::clock::{self, Wrong};
-use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::nemesis::clock::{self, ClockSkew};
+use roost_chaos_tests::recording_client::RecordingClient;
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_client::{Client, SendOptions};
 
-use crate::{ANN, LIMIT};
+use crate::{ANN, STEP_TIMEOUT};
 
 const SHARDS: u32 = 8;
 /// Users of the silent shard. Four of them fill a session.
-const SILENT_USERS: usize = 8;
+const UNAVAILABLE_USERS: usize = 8;
 const PIPELINE: usize = 256;
 
-const A_MINUTE: Wrong = Wrong {
-    ahead: 60,
-    gains_ms: 0,
+const ONE_MINUTE: ClockSkew = ClockSkew {
+    offset_seconds: 60,
+    drift_ms_per_second: 0,
 };
 
 /// Goal: a shard without a majority never delays what a session sends to other shards. Method: kill two of five nodes, so
 /// that some shards lose two of three replicas. One client keeps full pipelines to eight users of such a shard, and sends to
 /// one user of each shard with a majority. The latter messages are accepted at once, the others as soon as a node is back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_without_a_majority_holds_up_no_other() -> Result<()> {
-    let mut cluster = TestCluster::start(Setup::nodes(5).shards(SHARDS).alone()).await?;
-    let holders = cluster.holders().await?;
-    let (dead, silent) =
-        victims(&holders, cluster.shard_of(ANN)).context("no two nodes to kill")?;
-    let has_majority = |shard: &u32| holders[shard].difference(&dead).count() > 1;
+async fn shard_without_quorum_does_not_block_other_shards() -> Result<()> {
+    let mut cluster = TestCluster::start(Setup::nodes(5).shards(SHARDS).exclusive()).await?;
+    let holders = cluster.replica_nodes().await?;
+    let (dead, unavailable) =
+        choose_victims(&holders, cluster.shard_of(ANN)).context("no two nodes to kill")?;
+    let has_quorum = |shard: &u32| holders[shard].difference(&dead).count() > 1;
 
     let ann = cluster.add_device(ANN, "phone").await?;
-    let mut silent_users = Vec::new();
-    for user in users_of(&cluster, silent).take(SILENT_USERS) {
-        silent_users.push(cluster.add_device(&user, "phone").await?.user);
+    let mut unavailable_users = Vec::new();
+    for user in users_in_shard(&cluster, unavailable).take(UNAVAILABLE_USERS) {
+        unavailable_users.push(cluster.add_device(&user, "phone").await?.user);
     }
     let mut users = Vec::new();
-    for shard in holders.keys().filter(|shard| has_majority(shard)) {
-        let user = users_of(&cluster, *shard)
+    for shard in holders.keys().filter(|shard| has_quorum(shard)) {
+        let user = users_in_shard(&cluster, *shard)
             .next()
             .context("no name for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?.user);
     }
-    let sender = Witness::connect(&cluster.history, cluster.through(1, &ann))?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options_via(1, &ann))?;
     for k in &dead {
         cluster.kill(*k).await?;
     }
 
-    let pipelines = silent_users.iter().map(|to| fill(sender.client(), to));
+    let pipelines = unavailable_users
+        .iter()
+        .map(|to| fill_pipeline(sender.client(), to));
     let mut pipelines = pin!(try_join_all(pipelines));
     let bodies = vec![b"hello".to_vec(); 50];
     for round in 0..5 {
         let prefix = format!("round-{round}");
         let others = users
             .iter()
-            .map(|to| sender.send_all(to, &prefix, &bodies, LIMIT));
+            .map(|to| sender.send_all(to, &prefix, &bodies, STEP_TIMEOUT));
         tokio::select! {
-            answered = &mut pipelines => bail!("a shard without a majority answered {answered:?}"),
-            sent = within(Duration::from_secs(20), &prefix, try_join_all(others)) => drop(sent??),
+            responses = &mut pipelines => bail!("a shard without a majority answered {responses:?}"),
+            sent = with_timeout(Duration::from_secs(20), &prefix, try_join_all(others)) => drop(sent??),
         }
     }
-    let back = dead.first().context("no node was killed")?;
-    cluster.restart(*back).await?;
-    let accepted = within(LIMIT, "what had to wait", pipelines).await??;
-    ensure!(accepted.iter().sum::<usize>() == SILENT_USERS * PIPELINE);
-    cluster.pass().await
+    let restarted = dead.first().context("no node was killed")?;
+    cluster.restart(*restarted).await?;
+    let accepted = with_timeout(STEP_TIMEOUT, "what had to wait", pipelines).await??;
+    ensure!(accepted.iter().sum::<usize>() == UNAVAILABLE_USERS * PIPELINE);
+    cluster.finish().await
 }
 
 /// Goal: with half of the nodes dead, a shard with a majority serves, also after its nodes have restarted. Found on clusters
@@ -76,16 +78,16 @@ async fn a_shard_without_a_majority_holds_up_no_other() -> Result<()> {
 /// majority of Ann's shard start again, with clocks a minute ahead. Ann logs in and sends to a user of each shard with a
 /// majority.
 #[tokio::test]
-async fn a_shard_with_its_majority_needs_no_majority_of_the_cluster() -> Result<()> {
+async fn shard_with_quorum_serves_without_a_cluster_majority() -> Result<()> {
     let mut cluster =
-        TestCluster::prepare(Setup::nodes(4).shards(SHARDS).alone(), |config| config)?;
+        TestCluster::prepare(Setup::nodes(4).shards(SHARDS).exclusive(), |config| config)?;
     for k in 1..=4 {
         clock::prepare(&mut cluster, k)?;
     }
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    let holders = cluster.holders().await?;
+    let holders = cluster.replica_nodes().await?;
     let alive: BTreeSet<u16> = holders[&cluster.shard_of(ANN)]
         .iter()
         .copied()
@@ -93,29 +95,30 @@ async fn a_shard_with_its_majority_needs_no_majority_of_the_cluster() -> Result<
         .collect();
     let mut users = Vec::new();
     for (shard, _) in holders.iter().filter(|(_, nodes)| alive.is_subset(nodes)) {
-        let user = users_of(&cluster, *shard)
+        let user = users_in_shard(&cluster, *shard)
             .next()
             .context("no name for one of the shards")?;
         users.push(cluster.add_device(&user, "phone").await?.user);
     }
-    cluster.fault(format!("kill -9 of all; nodes {alive:?} start again"));
+    cluster.record_fault(format!("kill -9 of all; nodes {alive:?} start again"));
     cluster.local.kill_all().await?;
     for k in &alive {
-        A_MINUTE.tell(&cluster, *k)?;
+        ONE_MINUTE.apply(&cluster, *k)?;
         cluster.local.node_mut(*k).start()?;
     }
     let first = *alive.first().context("no node runs")?;
-    let sender = Witness::connect(&cluster.history, cluster.through(first, &ann))?;
+    let sender =
+        RecordingClient::connect(&cluster.history, cluster.client_options_via(first, &ann))?;
     for to in &users {
         sender
-            .send_all(to, "half", &[b"hello".to_vec()], LIMIT)
+            .send_all(to, "half", &[b"hello".to_vec()], STEP_TIMEOUT)
             .await?;
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Sends as many messages as a conversation may have unanswered, and returns how many are accepted in the end.
-async fn fill(client: &Client, to: &str) -> Result<usize> {
+async fn fill_pipeline(client: &Client, to: &str) -> Result<usize> {
     let mut handles = Vec::new();
     for _ in 0..PIPELINE {
         handles.push(client.send(to, "hello", SendOptions::default()).await?);
@@ -127,17 +130,20 @@ async fn fill(client: &Client, to: &str) -> Result<usize> {
         .count())
 }
 
-fn users_of(cluster: &TestCluster, shard: u32) -> impl Iterator<Item = String> {
+fn users_in_shard(cluster: &TestCluster, shard: u32) -> impl Iterator<Item = String> {
     let names = (0..10_000).map(|number| format!("+1555000{number:04}"));
     names.filter(move |user| user != ANN && cluster.shard_of(user) == shard)
 }
 
 /// Two nodes, not the first, whose death silences a shard, and that shard. The shard `spared` keeps its majority.
-fn victims(holders: &BTreeMap<u32, BTreeSet<u16>>, spared: u32) -> Option<(BTreeSet<u16>, u32)> {
+fn choose_victims(
+    holders: &BTreeMap<u32, BTreeSet<u16>>,
+    spared: u32,
+) -> Option<(BTreeSet<u16>, u32)> {
     let pairs = (2..=5).flat_map(|a| (a + 1..=5).map(move |b| BTreeSet::from([a, b])));
     let mut pairs = pairs.filter(|pair| !pair.is_subset(&holders[&spared]));
     pairs.find_map(|pair| {
-        let (silent, _) = holders.iter().find(|(_, nodes)| pair.is_subset(nodes))?;
-        Some((pair, *silent))
+        let (unavailable, _) = holders.iter().find(|(_, nodes)| pair.is_subset(nodes))?;
+        Some((pair, *unavailable))
     })
 }

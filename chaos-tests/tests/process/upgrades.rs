@@ -2,20 +2,20 @@
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::nemesis::clock::{self, Wrong};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
+use roost_chaos_tests::nemesis::clock::{self, ClockSkew};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
 
-use crate::LIMIT;
+use crate::STEP_TIMEOUT;
 
-const TWO_DAYS: Wrong = Wrong {
-    ahead: 2 * 24 * 60 * 60,
-    gains_ms: 0,
+const TWO_DAYS: ClockSkew = ClockSkew {
+    offset_seconds: 2 * 24 * 60 * 60,
+    drift_ms_per_second: 0,
 };
 
 /// Goal: a node that went down after its upgrade can still roll back. Method: upgrade all nodes,
 /// kill one, and advance the clocks. Neither the deadline nor `upgrade finish` raises the level.
 #[tokio::test]
-async fn the_level_does_not_rise_while_a_node_is_down() -> Result<()> {
+async fn feature_level_is_not_raised_while_a_node_is_down() -> Result<()> {
     let mut cluster = TestCluster::start(Setup::nodes(3).shards(1)).await?;
     let level = cluster.admin()?.status().await?.active_level;
     cluster.local.kill_all().await?;
@@ -26,17 +26,17 @@ async fn the_level_does_not_rise_while_a_node_is_down() -> Result<()> {
     }
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
-    let admin = cluster.admin_through(1)?;
-    until(LIMIT, "the countdown", async || {
+    let admin = cluster.admin_via(1)?;
+    poll_until(STEP_TIMEOUT, "the countdown", async || {
         Ok((admin.status().await?.auto_upgrade_ms > 0).then_some(()))
     })
     .await?;
 
     cluster.kill(3).await?;
     let cli = Cli::new(&cluster.local, cluster.directory())?;
-    let cli = cli.admin_through(cluster.local.node(1).admin_url());
+    let cli = cli.with_admin_server(cluster.local.node(1).admin_url());
     let finish = async || {
-        let rejected = until(LIMIT, "a leader of meta", async || {
+        let rejected = poll_until(STEP_TIMEOUT, "a leader of meta", async || {
             let output = cli.run(&["upgrade", "finish"]).await?;
             Ok([cli::OK, cli::REJECTED]
                 .contains(&output.code)
@@ -51,7 +51,7 @@ async fn the_level_does_not_rise_while_a_node_is_down() -> Result<()> {
         Ok(())
     };
     for k in [1, 2] {
-        TWO_DAYS.tell(&cluster, k)?;
+        TWO_DAYS.apply(&cluster, k)?;
     }
     // Each rejection takes two rounds of the controller, in which the deadline has passed.
     for _ in 0..3 {
@@ -60,10 +60,10 @@ async fn the_level_does_not_rise_while_a_node_is_down() -> Result<()> {
     ensure!(admin.status().await?.active_level == level);
 
     cluster.restart(3).await?;
-    until(LIMIT, "the upgrade ends", async || {
+    poll_until(STEP_TIMEOUT, "the upgrade ends", async || {
         Ok(admin.finish_upgrade().await.ok())
     })
     .await?;
     ensure!(admin.status().await?.active_level == level + 1);
-    cluster.forget().await
+    cluster.tear_down().await
 }

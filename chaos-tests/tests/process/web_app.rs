@@ -9,20 +9,20 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
 use prost::Message as _;
 use roost_chaos_tests::cli::{self, Cli};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::xmpp::Account;
 use roost_client::wire::accounts::Profile;
 use roost_client::{
     AccountClient, Accounts, AttachOptions, Client, Credentials, Incoming, Kind, SendOptions,
-    file_of,
+    message_file,
 };
-use roost_local::Texts;
+use roost_local::SmsSink;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::examples::{javascript_modules, project, run};
+use crate::examples::{javascript_modules, project_root, run};
 use crate::media::PHOTOS;
-use crate::{CAROL, LIMIT};
+use crate::{CAROL, STEP_TIMEOUT};
 
 const CONVERSE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/converse");
 const LOCKFILE: &str = "package-lock.json";
@@ -30,21 +30,21 @@ const ANN: &str = "+4915100000001";
 const BOB: &str = "+4915100000002";
 
 /// Makes a group with everybody, sends a photograph there, and asks a question.
-async fn make_group(
+async fn create_group(
     cluster: &TestCluster,
     carol: &Credentials,
     account: &AccountClient,
 ) -> Result<()> {
     let others = vec![ANN.to_owned(), BOB.to_owned()];
     let group = account.create_group("Sunday", others).await?;
-    let client = Client::connect(cluster.anywhere(carol))?;
+    let client = Client::connect(cluster.client_options(carol))?;
     let photo = photo();
     let file = account.upload(&photo, &group.group, |_, _| ()).await?;
     let options = SendOptions::default().kind(Kind::File);
     let sending = client.send(&*group.group, file.encode_to_vec(), options);
     sending.await?.await?;
-    let question = SendOptions::default().kind(Kind::Text);
-    let sending = client.send(group.group, "Who brings the cake?", question);
+    let text_options = SendOptions::default().kind(Kind::Text);
+    let sending = client.send(group.group, "Who brings the cake?", text_options);
     sending.await?.await?;
     client.close().await;
     Ok(())
@@ -58,18 +58,24 @@ fn photo() -> PathBuf {
 }
 
 /// Plays a script of `web/tests` with a cluster that serves the chat: the script gets the node's URL, two phone numbers and `last`.
-async fn play(script: &str, files: &Path, last: &Path) -> Result<()> {
-    play_below("", script, files, last).await
+async fn run_script(script: &str, files: &Path, extra_arg: &Path) -> Result<()> {
+    run_script_under("", script, files, extra_arg).await
 }
 
 /// As [`play`], with `base_path` in each node's public URL.
-async fn play_below(base_path: &str, script: &str, files: &Path, last: &Path) -> Result<()> {
+async fn run_script_under(
+    base_path: &str,
+    script: &str,
+    files: &Path,
+    extra_arg: &Path,
+) -> Result<()> {
     let modules = javascript_modules().await?;
     let directory = tempfile::tempdir()?;
-    let mut texts = Texts::start(directory.path()).await?;
+    let mut sms_sink = SmsSink::start(directory.path()).await?;
     let web = format!("[web]\nstatic_dir = {files:?}");
-    let mut cluster =
-        TestCluster::prepare(Setup::nodes(3), |config| config.texts(&texts).toml(web))?;
+    let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| {
+        config.sms_sink(&sms_sink).toml(web)
+    })?;
     for k in 1..=3 {
         let node = cluster.local.node_mut(k);
         let url = node.web_url() + base_path;
@@ -80,27 +86,27 @@ async fn play_below(base_path: &str, script: &str, files: &Path, last: &Path) ->
 
     let mut browser = Command::new("node");
     browser
-        .current_dir(project())
+        .current_dir(project_root())
         .env("ROOST_MODULES", modules)
         .arg(format!("web/tests/{script}"))
         .arg(cluster.local.node(1).web_url() + base_path)
         .args([ANN, BOB])
-        .arg(last)
+        .arg(extra_arg)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true);
     let mut browser = browser.spawn().context("this test needs Node.js")?;
-    let mut responses = browser.stdin.take().context("standard input is no pipe")?;
-    let printed = browser
+    let mut stdin = browser.stdin.take().context("standard input is no pipe")?;
+    let stdout = browser
         .stdout
         .take()
         .context("standard output is no pipe")?;
-    let mut printed = BufReader::new(printed).lines();
-    let playing = async {
+    let mut stdout = BufReader::new(stdout).lines();
+    let script_run = async {
         loop {
             let response = tokio::select! {
-                text = texts.next() => format!("{} {}\n", text.to, text.pin()),
-                line = printed.next_line() => match line?.as_deref() {
+                sms = sms_sink.next() => format!("{} {}\n", sms.to, sms.pin()),
+                line = stdout.next_line() => match line?.as_deref() {
                     Some("kill the node") => {
                         cluster.kill(1).await?;
                         "killed\n".to_owned()
@@ -113,16 +119,17 @@ async fn play_below(base_path: &str, script: &str, files: &Path, last: &Path) ->
                     None => return anyhow::Ok(browser.wait().await?),
                 },
             };
-            responses.write_all(response.as_bytes()).await?;
+            stdin.write_all(response.as_bytes()).await?;
         }
     };
-    let status = within(3 * LIMIT, "the end of the conversation", playing).await??;
+    let status =
+        with_timeout(3 * STEP_TIMEOUT, "the end of the conversation", script_run).await??;
     ensure!(status.success(), "{status}");
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// The directory with the chat.
-fn built() -> Result<PathBuf> {
+fn web_app_dir() -> Result<PathBuf> {
     let files = std::env::var_os("ROOST_WEB");
     let files = files.context("set ROOST_WEB to the directory that `cargo xtask web` prints")?;
     Ok(files.into())
@@ -132,63 +139,63 @@ fn built() -> Result<PathBuf> {
 /// place. Method: two people write in Chromium. Their node is killed, the page is opened again, also during an upload, and the network is
 /// away for a while.
 #[tokio::test]
-async fn texts_in_a_browser_survive_their_node_and_a_reload() -> Result<()> {
-    play("promise.mjs", &built()?, &photo()).await
+async fn messages_survive_node_failure_and_page_reload() -> Result<()> {
+    run_script("promise.mjs", &web_app_dir()?, &photo()).await
 }
 
 /// Goal: people make a group, send pictures there, react, reply, edit and delete, leave it, and join by a link. Method: two people in
 /// Chromium, one of them with a phone.
 #[tokio::test]
-async fn a_group_in_a_browser() -> Result<()> {
-    play("group.mjs", &built()?, &photo()).await
+async fn groups_work_in_a_browser() -> Result<()> {
+    run_script("group.mjs", &web_app_dir()?, &photo()).await
 }
 
 /// Goal: tabs and devices of one person lose, double and reorder nothing, and signing out leaves nothing behind. Method: Ann writes from two
 /// tabs, of which the browser stops one, links a second device, and signs it out. Bob uses the back button, and deletes his account.
 #[tokio::test]
-async fn tabs_and_devices_in_a_browser() -> Result<()> {
-    play("devices.mjs", &built()?, Path::new("")).await
+async fn multiple_tabs_and_devices_stay_consistent() -> Result<()> {
+    run_script("devices.mjs", &web_app_dir()?, Path::new("")).await
 }
 
 /// Goal: the core of the web app works in each browser engine, also against a hostile sender.
 #[tokio::test]
-async fn the_web_app_works_in_chromium() -> Result<()> {
-    play("engines.mjs", &built()?, Path::new("chromium")).await
+async fn web_app_works_in_chromium() -> Result<()> {
+    run_script("engines.mjs", &web_app_dir()?, Path::new("chromium")).await
 }
 
 #[tokio::test]
-async fn the_web_app_works_in_firefox() -> Result<()> {
-    play("engines.mjs", &built()?, Path::new("firefox")).await
+async fn web_app_works_in_firefox() -> Result<()> {
+    run_script("engines.mjs", &web_app_dir()?, Path::new("firefox")).await
 }
 
 #[tokio::test]
-async fn the_web_app_works_in_webkit() -> Result<()> {
-    play("engines.mjs", &built()?, Path::new("webkit")).await
+async fn web_app_works_in_webkit() -> Result<()> {
+    run_script("engines.mjs", &web_app_dir()?, Path::new("webkit")).await
 }
 
 /// Goal: the bot and the page of `docs/WEB.md` run as printed. Method: they answer each other, next to the chats of their people.
 #[tokio::test]
-async fn the_examples_for_the_web_run() -> Result<()> {
+async fn web_examples_run() -> Result<()> {
     let served = tempfile::tempdir()?;
-    for file in fs::read_dir(built()?)? {
+    for file in fs::read_dir(web_app_dir()?)? {
         let file = file?;
         fs::copy(file.path(), served.path().join(file.file_name()))?;
     }
-    play("examples.mjs", served.path(), served.path()).await
+    run_script("examples.mjs", served.path(), served.path()).await
 }
 
 /// Goal: a message that comes while the chat is closed is stored, acknowledged and shown. Method: the browser gets a push message without
 /// content, and another page looks at its notifications. The chat is served below a path.
 #[tokio::test]
-async fn a_closed_chat_shows_what_came() -> Result<()> {
-    play_below("/team/chat", "notices.mjs", &built()?, Path::new("")).await
+async fn closed_web_app_shows_notifications() -> Result<()> {
+    run_script_under("/team/chat", "notices.mjs", &web_app_dir()?, Path::new("")).await
 }
 
 /// Goal: the site of `docs/examples` runs, and its users chat in `<roost-chat>`. A message waits for a first login, a reload adds no
 /// device, and the next user of a browser sees nothing of the last one. Method: three users in two browsers, on a page of another origin.
 #[tokio::test]
-async fn the_users_of_a_site_chat_in_its_page() -> Result<()> {
-    let (modules, files) = (javascript_modules().await?, built()?);
+async fn embedded_chat_works_on_another_origin() -> Result<()> {
+    let (modules, files) = (javascript_modules().await?, web_app_dir()?);
     // No other test has this address, so the port stays free.
     let address = TcpListener::bind("127.0.0.80:0")?.local_addr()?;
     let site = format!("http://{address}");
@@ -198,9 +205,9 @@ async fn the_users_of_a_site_chat_in_its_page() -> Result<()> {
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
 
-    let words = ["account", "token", "site", "--scopes", "users,groups"];
+    let args = ["account", "token", "site", "--scopes", "users,groups"];
     let token = Cli::new(&cluster.local, cluster.directory())?
-        .run(&words)
+        .run(&args)
         .await?;
     let mut browser = Command::new("node");
     browser
@@ -212,12 +219,17 @@ async fn the_users_of_a_site_chat_in_its_page() -> Result<()> {
             &site,
         ])
         .kill_on_drop(true);
-    within(3 * LIMIT, "the end of the conversation", run(&mut browser)).await??;
-    cluster.pass().await
+    with_timeout(
+        3 * STEP_TIMEOUT,
+        "the end of the conversation",
+        run(&mut browser),
+    )
+    .await??;
+    cluster.finish().await
 }
 
 /// Makes a page with Converse.js, an XMPP client that was not written for Roost.
-async fn page_with_converse(directory: &Path) -> Result<()> {
+async fn build_converse_page(directory: &Path) -> Result<()> {
     let source = Path::new(CONVERSE);
     let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("converse");
     fs::create_dir_all(&home)?;
@@ -244,13 +256,13 @@ async fn page_with_converse(directory: &Path) -> Result<()> {
     for file in ["index.html", "chat.js"] {
         fs::copy(source.join(file), directory.join(file))?;
     }
-    let packed = home.join("node_modules/converse.js/dist");
-    std::os::unix::fs::symlink(packed, directory.join("converse"))?;
+    let dist = home.join("node_modules/converse.js/dist");
+    std::os::unix::fs::symlink(dist, directory.join("converse"))?;
     Ok(())
 }
 
 /// An account with a name, and a device for XMPP. Returns the phone number and the password.
-async fn login(
+async fn create_xmpp_login(
     cluster: &TestCluster,
     accounts: &Accounts,
     phone: &str,
@@ -270,10 +282,10 @@ async fn login(
 /// native client, and a node that dies does not end their conversation. Method: Converse.js over WebSocket, in two windows of Chromium.
 /// The node that both are connected to is killed and started again.
 #[tokio::test]
-async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
+async fn two_users_chat_with_converse_js() -> Result<()> {
     let modules = javascript_modules().await?;
     let files = tempfile::tempdir()?;
-    page_with_converse(files.path()).await?;
+    build_converse_page(files.path()).await?;
     let web = format!("[web]\nstatic_dir = {:?}", files.path());
     let mut cluster = TestCluster::prepare(Setup::nodes(3), |config| config.toml(web))?;
     cluster.local.start_all()?;
@@ -284,12 +296,12 @@ async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
     let account = accounts.login(&carol)?;
     let mut browser = Command::new("node");
     browser
-        .current_dir(project())
+        .current_dir(project_root())
         .env("ROOST_MODULES", modules)
         .arg("chaos-tests/converse/two_people.mjs")
         .arg(cluster.local.node(1).web_url())
-        .arg(login(&cluster, &accounts, ANN, "Ann").await?)
-        .arg(login(&cluster, &accounts, BOB, "Bob").await?)
+        .arg(create_xmpp_login(&cluster, &accounts, ANN, "Ann").await?)
+        .arg(create_xmpp_login(&cluster, &accounts, BOB, "Bob").await?)
         .arg(photo())
         // Where to store pictures, for the documentation.
         .args(std::env::var_os("ROOST_PICTURES"))
@@ -297,45 +309,54 @@ async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
         .stdout(Stdio::piped())
         .kill_on_drop(true);
     let mut browser = browser.spawn().context("this test needs Node.js")?;
-    let mut responses = browser.stdin.take().context("standard input is no pipe")?;
-    let printed = browser
+    let mut stdin = browser.stdin.take().context("standard input is no pipe")?;
+    let stdout = browser
         .stdout
         .take()
         .context("standard output is no pipe")?;
-    let mut printed = BufReader::new(printed).lines();
-    let mut said = Vec::new();
-    let talking = async {
-        while let Some(line) = printed.next_line().await? {
+    let mut stdout = BufReader::new(stdout).lines();
+    let mut output = Vec::new();
+    let conversation = async {
+        while let Some(line) = stdout.next_line().await? {
             match &line[..] {
                 "restart the node" => {
                     cluster.kill(1).await?;
                     cluster.restart(1).await?;
-                    until(LIMIT, "both are connected again", async || {
+                    poll_until(STEP_TIMEOUT, "both are connected again", async || {
                         let sessions = cluster.metric(1, SESSIONS).await?;
                         Ok((sessions == Some(2.0)).then_some(()))
                     })
                     .await?;
-                    responses.write_all(b"restarted\n").await?;
+                    stdin.write_all(b"restarted\n").await?;
                 }
                 "make a group" => {
-                    make_group(&cluster, &carol, &account).await?;
-                    responses.write_all(b"group\n").await?;
+                    create_group(&cluster, &carol, &account).await?;
+                    stdin.write_all(b"group\n").await?;
                 }
-                _ => said.push(line),
+                _ => output.push(line),
             }
         }
         anyhow::Ok(browser.wait().await?)
     };
-    let status = within(3 * LIMIT, "the end of the conversation", talking).await??;
+    let status = with_timeout(
+        3 * STEP_TIMEOUT,
+        "the end of the conversation",
+        conversation,
+    )
+    .await??;
     ensure!(
-        status.success() && said == ["they talk", "they still talk"],
-        "{status}: {said:?}"
+        status.success() && output == ["they talk", "they still talk"],
+        "{status}: {output:?}"
     );
-    let phone = Client::connect(cluster.anywhere(&carol).attach(AttachOptions::default()))?;
+    let phone = Client::connect(
+        cluster
+            .client_options(&carol)
+            .attach(AttachOptions::default()),
+    )?;
     let (mut entries, mut texts) = (phone.entries(), 0);
-    let (response, file) = loop {
-        match within(LIMIT, "a photograph in the group", entries.next()).await? {
-            Some(Incoming::Delivery(delivery)) => match file_of(&delivery.envelope) {
+    let (envelope, file) = loop {
+        match with_timeout(STEP_TIMEOUT, "a photograph in the group", entries.next()).await? {
+            Some(Incoming::Delivery(delivery)) => match message_file(&delivery.envelope) {
                 Some(file) => break (delivery.envelope, file),
                 None => texts += 1,
             },
@@ -344,13 +365,13 @@ async fn two_people_talk_with_an_xmpp_client_in_a_browser() -> Result<()> {
         }
     };
     ensure!(
-        response.from == ANN && !response.group.is_empty(),
-        "{response:?}"
+        envelope.from == ANN && !envelope.group.is_empty(),
+        "{envelope:?}"
     );
     ensure!(texts == 1, "{texts} texts");
     let saving = account.download(ANN, &file, cluster.directory(), |_, _| ());
-    let saved = within(LIMIT, "a download", saving).await??;
-    let same = std::fs::read(saved)? == std::fs::read(photo())?;
-    ensure!(same, "the photograph has changed");
-    cluster.pass().await
+    let saved = with_timeout(STEP_TIMEOUT, "a download", saving).await??;
+    let is_identical = std::fs::read(saved)? == std::fs::read(photo())?;
+    ensure!(is_identical, "the photograph has changed");
+    cluster.finish().await
 }

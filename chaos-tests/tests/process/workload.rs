@@ -2,16 +2,16 @@
 
 use anyhow::{Result, ensure};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
-use roost_chaos_tests::workload::{self, Plan};
+use roost_chaos_tests::workload::{self, WorkloadConfig};
 
-use crate::{ANN, BOB, CAROL, LIMIT};
+use crate::{ANN, BOB, CAROL, STEP_TIMEOUT};
 
 /// Goal: conversations in both directions between users with several devices, which go online and offline, keep every
 /// promise. Method: run the seeded workload on three nodes and check its history.
 #[tokio::test]
-async fn an_ordinary_day_keeps_every_promise() -> Result<()> {
-    let cluster = TestCluster::start(Setup::nodes(3).alone()).await?;
-    let mut cast = Vec::new();
+async fn fault_free_workload_upholds_all_guarantees() -> Result<()> {
+    let cluster = TestCluster::start(Setup::nodes(3).exclusive()).await?;
+    let mut participants = Vec::new();
     for (user, device) in [
         (ANN, "phone"),
         (ANN, "laptop"),
@@ -19,16 +19,16 @@ async fn an_ordinary_day_keeps_every_promise() -> Result<()> {
         (BOB, "laptop"),
         (CAROL, "phone"),
     ] {
-        cast.push(cluster.add_device(user, device).await?);
+        participants.push(cluster.add_device(user, device).await?);
     }
-    let plan = Plan {
+    let plan = WorkloadConfig {
         seed: 1,
         messages: 300,
         pipeline: 32,
         clients: 3,
-        limit: LIMIT,
+        timeout: STEP_TIMEOUT,
     };
-    let totals = workload::run(&cluster.history, &cluster.servers(), &cast, plan).await?;
+    let totals = workload::run(&cluster.history, &cluster.servers(), &participants, plan).await?;
     ensure!(totals.accepted == 1500, "{totals:?}");
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -5,11 +5,11 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
+use roost_chaos_tests::recording_client::RecordingClient;
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
 use roost_chaos_tests::xmpp::{Account, HEADER, XmppClient, attribute};
 use roost_client::{
-    Accounts, AttachOptions, Client, Credentials, Incoming, Subscription, Trust, text_of,
+    Accounts, AttachOptions, Client, Credentials, Incoming, Subscription, Trust, message_text,
 };
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -17,21 +17,21 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
 
 use crate::examples::Python;
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// A device with a password, for an XMPP client.
-async fn add(cluster: &TestCluster, phone: &Credentials) -> Result<Account> {
+async fn add_xmpp_device(cluster: &TestCluster, phone: &Credentials) -> Result<Account> {
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
     Account::add(&accounts, phone).await
 }
 
 /// Starts the example client, which uses slixmpp, at node `k`.
-fn start(
+fn start_client(
     cluster: &TestCluster,
     python: &Python,
     k: u16,
     account: &Account,
-    words: &[&str],
+    args: &[&str],
 ) -> Result<(Child, Lines<BufReader<ChildStdout>>)> {
     let mut client = python.command("docs/examples/xmpp.py");
     client
@@ -41,25 +41,25 @@ fn start(
             "--server",
             &cluster.local.node(k).xmpp_address().to_string(),
         ])
-        .args(["--timeout", &LIMIT.as_secs().to_string()])
-        .args(words)
+        .args(["--timeout", &STEP_TIMEOUT.as_secs().to_string()])
+        .args(args)
         .stdout(Stdio::piped());
     if let Trust::File(certificate) = cluster.trust() {
         client.arg("--ca").arg(certificate);
     }
     let mut child = client.spawn()?;
-    let printed = child.stdout.take().context("standard output is no pipe")?;
-    Ok((child, BufReader::new(printed).lines()))
+    let stdout = child.stdout.take().context("standard output is no pipe")?;
+    Ok((child, BufReader::new(stdout).lines()))
 }
 
-async fn next(lines: &mut Lines<BufReader<ChildStdout>>) -> Result<Option<Value>> {
-    let line = within(LIMIT, "a line of the client", lines.next_line()).await??;
+async fn next_json(lines: &mut Lines<BufReader<ChildStdout>>) -> Result<Option<Value>> {
+    let line = with_timeout(STEP_TIMEOUT, "a line of the client", lines.next_line()).await??;
     Ok(line.map(|line| serde_json::from_str(&line)).transpose()?)
 }
 
-async fn rest(mut lines: Lines<BufReader<ChildStdout>>) -> Result<Vec<Value>> {
+async fn remaining_json(mut lines: Lines<BufReader<ChildStdout>>) -> Result<Vec<Value>> {
     let mut values = Vec::new();
-    while let Some(value) = next(&mut lines).await? {
+    while let Some(value) = next_json(&mut lines).await? {
         values.push(value);
     }
     Ok(values)
@@ -68,45 +68,50 @@ async fn rest(mut lines: Lines<BufReader<ChildStdout>>) -> Result<Vec<Value>> {
 /// Goal: an app that knows only XMPP talks with native clients, with the same ticks. Method: slixmpp over STARTTLS. Ann's client
 /// writes while Bob is away. His XMPP client and his phone both get the message, and Ann's client gets a receipt.
 #[tokio::test]
-async fn xmpp_and_native_clients_talk() -> Result<()> {
+async fn xmpp_and_native_clients_interoperate() -> Result<()> {
     let python = Python::prepare().await?;
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
         cluster.add_device(BOB, "phone").await?,
     );
-    let anns = add(&cluster, &ann).await?;
-    let bobs = add(&cluster, &bob).await?;
+    let ann_account = add_xmpp_device(&cluster, &ann).await?;
+    let bob_account = add_xmpp_device(&cluster, &bob).await?;
     let to = format!("{BOB}@localhost");
-    let (_sender, mut sent) = start(
+    let (_sender, mut sent) = start_client(
         &cluster,
         &python,
         1,
-        &anns,
+        &ann_account,
         &["--to", &to, "Good morning <&>"],
     )?;
-    let accepted = next(&mut sent).await?.context("no tick")?;
+    let accepted = next_json(&mut sent).await?.context("no tick")?;
     let id = accepted["accepted"]
         .as_str()
         .context("no first tick")?
         .to_owned();
 
-    let (_receiver, came) = start(&cluster, &python, 2, &bobs, &["--count", "1"])?;
-    let came = rest(came).await?;
+    let (_receiver, received) =
+        start_client(&cluster, &python, 2, &bob_account, &["--count", "1"])?;
+    let received = remaining_json(received).await?;
     ensure!(
-        matches!(&came[..], [came] if came["body"] == "Good morning <&>" && came["id"] == *id),
-        "{came:?}"
+        matches!(&received[..], [received] if received["body"] == "Good morning <&>" && received["id"] == *id),
+        "{received:?}"
     );
-    let delivered = rest(sent).await?;
+    let delivered = remaining_json(sent).await?;
     ensure!(
-        matches!(&delivered[..], [tick] if tick["delivered"] == *id),
+        matches!(&delivered[..], [receipt] if receipt["delivered"] == *id),
         "{delivered:?}"
     );
-    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
+    let phone = Client::connect(
+        cluster
+            .client_options(&bob)
+            .attach(AttachOptions::default()),
+    )?;
     let mut entries = phone.entries();
     // The phone is also told that the desktop was added.
     let envelope = loop {
-        match within(LIMIT, "a message on the phone", entries.next()).await? {
+        match with_timeout(STEP_TIMEOUT, "a message on the phone", entries.next()).await? {
             Some(Incoming::Delivery(delivery)) => break delivery.envelope,
             Some(_) => {}
             None => bail!("the client has ended"),
@@ -116,26 +121,33 @@ async fn xmpp_and_native_clients_talk() -> Result<()> {
         envelope.body == "Good morning <&>" && envelope.id == id,
         "{envelope:?}"
     );
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: a second client, which speaks XMPP in its own way, works over both kinds of encryption. Method: go-sendxmpp sends a message
 /// over STARTTLS and one over direct TLS. (Its Debian version cannot receive: it fails when a server pings it.)
 #[tokio::test]
-async fn go_sendxmpp_sends() -> Result<()> {
+async fn go_sendxmpp_sends_over_starttls_and_direct_tls() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
         cluster.add_device(BOB, "phone").await?,
     );
-    let account = add(&cluster, &ann).await?;
+    let account = add_xmpp_device(&cluster, &ann).await?;
     let Trust::File(certificate) = cluster.trust() else {
         bail!("the node has no certificate");
     };
-    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
+    let phone = Client::connect(
+        cluster
+            .client_options(&bob)
+            .attach(AttachOptions::default()),
+    )?;
     let mut entries = phone.entries();
     let port = cluster.local.node(1).xmpp_address().port();
-    for (port, option) in [(port, "--timeout=20"), (port + DIRECT_TLS, "--tls")] {
+    for (port, option) in [
+        (port, "--timeout=20"),
+        (port + DIRECT_TLS_PORT_OFFSET, "--tls"),
+    ] {
         let mut client = Command::new("go-sendxmpp")
             .env("SSL_CERT_FILE", &certificate)
             .args(["--username", &format!("{ANN}@localhost")])
@@ -148,34 +160,34 @@ async fn go_sendxmpp_sends() -> Result<()> {
         let mut text = client.stdin.take().context("standard input is no pipe")?;
         text.write_all(option.as_bytes()).await?;
         drop(text);
-        let sent = within(LIMIT, "the end of the client", client.wait()).await??;
+        let sent = with_timeout(STEP_TIMEOUT, "the end of the client", client.wait()).await??;
         ensure!(sent.success(), "{option}: {sent}");
-        let came = within(LIMIT, "the message", entries.next()).await?;
-        let Some(Incoming::Delivery(delivery)) = came else {
-            bail!("{came:?}");
+        let received = with_timeout(STEP_TIMEOUT, "the message", entries.next()).await?;
+        let Some(Incoming::Delivery(delivery)) = received else {
+            bail!("{received:?}");
         };
-        let text = text_of(&delivery.envelope).unwrap_or_default();
+        let text = message_text(&delivery.envelope).unwrap_or_default();
         ensure!(text.trim() == option, "{text}");
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: two people see when the other one is online and writes, and each other's names. Method: two clients of slixmpp at different
 /// nodes. The phone, which speaks another protocol, has the same contact list.
 #[tokio::test]
-async fn contacts_see_each_other() -> Result<()> {
+async fn contacts_see_presence_typing_and_names() -> Result<()> {
     let python = Python::prepare().await?;
     let cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
         cluster.add_device(BOB, "phone").await?,
     );
-    let anns = add(&cluster, &ann).await?;
-    let bobs = add(&cluster, &bob).await?;
+    let ann_account = add_xmpp_device(&cluster, &ann).await?;
+    let bob_account = add_xmpp_device(&cluster, &bob).await?;
     let mut clients = python.command("chaos-tests/tests/process/slixmpp_contacts.py");
     clients
-        .env("ANN", &anns.password)
-        .env("BOB", &bobs.password);
+        .env("ANN", &ann_account.password)
+        .env("BOB", &bob_account.password);
     for (k, user) in [(1, ANN), (2, BOB)] {
         let server = cluster.local.node(k).xmpp_address().to_string();
         clients.args([format!("{user}@localhost"), server]);
@@ -183,7 +195,8 @@ async fn contacts_see_each_other() -> Result<()> {
     if let Trust::File(certificate) = cluster.trust() {
         clients.arg(certificate);
     }
-    let status = within(3 * LIMIT, "the end of the clients", clients.status()).await??;
+    let status =
+        with_timeout(3 * STEP_TIMEOUT, "the end of the clients", clients.status()).await??;
     ensure!(status.success(), "{status}");
 
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
@@ -192,42 +205,42 @@ async fn contacts_see_each_other() -> Result<()> {
         matches!(&contacts[..], [bob] if bob.user == BOB && bob.is_subscribed && bob.is_subscriber),
         "{contacts:?}"
     );
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: a client can be queried as soon as the server has echoed its presence. Method: a device
 /// connects many times, at each node, and another device of the user queries it at once.
 #[tokio::test]
-async fn a_query_reaches_a_client_that_has_just_come_online() -> Result<()> {
+async fn iq_reaches_a_client_that_has_just_come_online() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
     let phone = cluster.add_device(ANN, "phone").await?;
-    let asking = add(&cluster, &phone).await?;
+    let requester = add_xmpp_device(&cluster, &phone).await?;
     let accounts = Accounts::new(cluster.local.client_urls())?.login(&phone)?;
-    let asked = Account {
+    let responder = Account {
         user: phone.user.clone(),
         password: accounts.add_password_device("tablet").await?.password,
     };
-    let mut sender = XmppClient::log_in(cluster.local.node(1).xmpp_address(), &asking).await?;
+    let mut sender = XmppClient::log_in(cluster.local.node(1).xmpp_address(), &requester).await?;
     sender.bind().await?;
     for round in 0..15 {
         let node = cluster.local.node(1 + round % 3).xmpp_address();
-        let mut receiver = XmppClient::log_in(node, &asked).await?;
+        let mut receiver = XmppClient::log_in(node, &responder).await?;
         receiver.bind().await?;
-        receiver.say("<presence/>").await?;
-        let echo = receiver.element().await?;
+        receiver.send_raw("<presence/>").await?;
+        let echo = receiver.read_element().await?;
         let to = attribute(&echo, "from").context("the echo has no sender")?;
         let query = "<query xmlns='jabber:iq:version'/>";
         sender
-            .say(&format!("<iq type='get' id='q' to='{to}'>{query}</iq>"))
+            .send_raw(&format!("<iq type='get' id='q' to='{to}'>{query}</iq>"))
             .await?;
         tokio::select! {
-            arrived = receiver.until("jabber:iq:version") => drop(arrived?),
-            error = sender.until("service-unavailable") => bail!("round {round}: {}", error?),
+            arrived = receiver.read_until("jabber:iq:version") => drop(arrived?),
+            error = sender.read_until("service-unavailable") => bail!("round {round}: {}", error?),
         }
-        receiver.say("</stream:stream>").await?;
-        receiver.until("</stream:stream>").await?;
+        receiver.send_raw("</stream:stream>").await?;
+        receiver.read_until("</stream:stream>").await?;
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: a client library that was not written for Roost passes its own tests. Method: slixmpp's integration tests, for two people who
@@ -244,13 +257,13 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
         cluster.add_device(BOB, "phone").await?,
     );
     let accounts = Accounts::new(cluster.local.client_urls())?.trust(cluster.trust());
-    let (anns, bobs) = (accounts.login(&ann)?, accounts.login(&bob)?);
-    anns.subscribe(BOB, Subscription::Subscribe).await?;
-    bobs.subscribe(ANN, Subscription::Subscribe).await?;
-    for (own, other) in [(anns, BOB), (bobs, ANN)] {
-        until(LIMIT, "the other one's question", async || {
-            own.subscribe(other, Subscription::Subscribed).await?;
-            let contacts = own.list_contacts().await?;
+    let (ann_account, bob_account) = (accounts.login(&ann)?, accounts.login(&bob)?);
+    ann_account.subscribe(BOB, Subscription::Subscribe).await?;
+    bob_account.subscribe(ANN, Subscription::Subscribe).await?;
+    for (client, other) in [(ann_account, BOB), (bob_account, ANN)] {
+        poll_until(STEP_TIMEOUT, "the other one's question", async || {
+            client.subscribe(other, Subscription::Subscribed).await?;
+            let contacts = client.list_contacts().await?;
             Ok(contacts
                 .iter()
                 .any(|other| other.is_subscriber)
@@ -259,7 +272,7 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
         .await?;
     }
     for (k, user, phone) in [(1, ANN, &ann), (2, BOB, &bob)] {
-        let account = add(&cluster, phone).await?;
+        let account = add_xmpp_device(&cluster, phone).await?;
         runner
             .env(format!("CI_ACCOUNT{k}"), format!("{user}@localhost"))
             .env(format!("CI_ACCOUNT{k}_PASSWORD"), account.password)
@@ -268,15 +281,15 @@ async fn slixmpp_passes_its_own_tests() -> Result<()> {
     if let Trust::File(certificate) = cluster.trust() {
         runner.arg(certificate);
     }
-    let status = within(6 * LIMIT, "the end of the tests", runner.status()).await??;
+    let status = with_timeout(6 * STEP_TIMEOUT, "the end of the tests", runner.status()).await??;
     ensure!(status.success(), "{status}");
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: a message that is on its way to an XMPP client when its node dies is not lost. Common XMPP servers lose it. Method: Bob's
 /// client receives many messages, and its node is killed after the first ones. At another node it gets all that it lacks.
 #[tokio::test]
-async fn a_killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
+async fn killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     const MESSAGES: usize = 1000;
     let python = Python::prepare().await?;
     let mut cluster = TestCluster::start(Setup::nodes(3).tls()).await?;
@@ -284,27 +297,36 @@ async fn a_killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
         cluster.add_device(ANN, "phone").await?,
         cluster.add_device(BOB, "phone").await?,
     );
-    let account = add(&cluster, &bob).await?;
-    let sender = Witness::connect(&cluster.history, cluster.through(1, &ann))?;
+    let account = add_xmpp_device(&cluster, &bob).await?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options_via(1, &ann))?;
     let bodies = vec![b"hello".to_vec(); MESSAGES];
-    sender.send_all(BOB, "m", &bodies, LIMIT).await?;
+    sender.send_all(BOB, "m", &bodies, STEP_TIMEOUT).await?;
 
     let mut ids = BTreeSet::new();
-    let mut note = |entry: &Value| ids.insert(entry["id"].as_str().unwrap_or_default().to_owned());
-    let (_first, mut came) = start(&cluster, &python, 2, &account, &["--count", "1000000"])?;
+    let mut record =
+        |entry: &Value| ids.insert(entry["id"].as_str().unwrap_or_default().to_owned());
+    let (_first, mut received) =
+        start_client(&cluster, &python, 2, &account, &["--count", "1000000"])?;
     for _ in 0..MESSAGES / 10 {
-        note(&next(&mut came).await?.context("the client has ended")?);
+        record(
+            &next_json(&mut received)
+                .await?
+                .context("the client has ended")?,
+        );
     }
     cluster.kill(2).await?;
     // What the client had received before it noticed.
-    for entry in rest(came).await? {
-        note(&entry);
+    for entry in remaining_json(received).await? {
+        record(&entry);
     }
-    let (mut second, mut came) = start(&cluster, &python, 3, &account, &["--count", "1000000"])?;
+    let (mut second, mut received) =
+        start_client(&cluster, &python, 3, &account, &["--count", "1000000"])?;
     let mut last = String::new();
     while last != format!("m-{MESSAGES}") {
-        let entry = next(&mut came).await?.context("the client has ended")?;
-        note(&entry);
+        let entry = next_json(&mut received)
+            .await?
+            .context("the client has ended")?;
+        record(&entry);
         entry["id"]
             .as_str()
             .unwrap_or_default()
@@ -314,20 +336,20 @@ async fn a_killed_node_loses_no_message_to_an_xmpp_client() -> Result<()> {
     let sent = (1..=MESSAGES).map(|number| format!("m-{number}"));
     let missing: Vec<String> = sent.filter(|id| !ids.contains(id)).collect();
     ensure!(missing.is_empty(), "{missing:?} did not arrive");
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// The port for connections that begin with TLS is so much higher than the one with STARTTLS.
-const DIRECT_TLS: u16 = 50;
+const DIRECT_TLS_PORT_OFFSET: u16 = 50;
 
 /// Everything that the node answers until it closes the connection.
-async fn answer(cluster: &TestCluster, text: &str) -> Result<String> {
+async fn raw_exchange(cluster: &TestCluster, text: &str) -> Result<String> {
     let mut stream = TcpStream::connect(cluster.local.node(1).xmpp_address()).await?;
     // The node may close the connection before it has read everything.
     let _ = stream.write_all(text.as_bytes()).await;
     let mut response = Vec::new();
-    let _ = within(
-        LIMIT,
+    let _ = with_timeout(
+        STEP_TIMEOUT,
         "the end of the stream",
         stream.read_to_end(&mut response),
     )
@@ -338,10 +360,10 @@ async fn answer(cluster: &TestCluster, text: &str) -> Result<String> {
 /// Goal: a hostile stream gets the error that the RFC names, and costs other clients nothing. Method: streams beside a client with
 /// a session.
 #[tokio::test]
-async fn hostile_streams_get_the_right_error() -> Result<()> {
+async fn hostile_streams_get_the_specified_error() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let ann = cluster.add_device(ANN, "phone").await?;
-    let client = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
+    let client = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     client.client().ready().await?;
     let wrong = "<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl' mechanism='PLAIN'>AGFubgBub3QgdGhlIHBhc3N3b3Jk</auth>";
     let laughs =
@@ -366,28 +388,28 @@ async fn hostile_streams_get_the_right_error() -> Result<()> {
         ),
     ];
     for (text, error) in cases {
-        let response = answer(&cluster, &text).await?;
+        let response = raw_exchange(&cluster, &text).await?;
         ensure!(
             response.contains(error) && response.ends_with("</stream:stream>"),
             "{text:.200}: {response}"
         );
     }
     client.client().ready().await?;
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: nothing is read that was sent before the encryption began (CVE-2011-0411 and its successors). Method: a password behind
 /// the request for TLS.
 #[tokio::test]
-async fn nothing_is_taken_over_from_before_tls() -> Result<()> {
+async fn discards_plaintext_sent_before_starttls() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1).tls()).await?;
     let tls = "<starttls xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>";
-    let injected = answer(&cluster, &format!("{HEADER}{tls}{HEADER}")).await?;
+    let injected = raw_exchange(&cluster, &format!("{HEADER}{tls}{HEADER}")).await?;
     ensure!(
         injected.ends_with("<proceed xmlns='urn:ietf:params:xml:ns:xmpp-tls'/>"),
         "{injected}"
     );
-    let plain = answer(
+    let plain = raw_exchange(
         &cluster,
         &format!("{HEADER}<auth xmlns='urn:ietf:params:xml:ns:xmpp-sasl'/>"),
     )
@@ -396,5 +418,5 @@ async fn nothing_is_taken_over_from_before_tls() -> Result<()> {
         plain.contains("this server needs STARTTLS") && !plain.contains("PLAIN"),
         "{plain}"
     );
-    cluster.pass().await
+    cluster.finish().await
 }

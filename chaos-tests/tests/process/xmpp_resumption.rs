@@ -2,12 +2,12 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::StreamExt as _;
-use roost_chaos_tests::recording_client::Witness;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, within};
+use roost_chaos_tests::recording_client::RecordingClient;
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, with_timeout};
 use roost_chaos_tests::xmpp::{Account, XmppClient};
 use roost_client::{Accounts, AttachOptions, Client, Incoming};
 
-use crate::{ANN, BOB, LIMIT};
+use crate::{ANN, BOB, STEP_TIMEOUT};
 
 /// Logs in at node `k`.
 async fn log_in(cluster: &TestCluster, k: u16, account: &Account) -> Result<XmppClient> {
@@ -17,50 +17,50 @@ async fn log_in(cluster: &TestCluster, k: u16, account: &Account) -> Result<Xmpp
 /// Goal: a client whose connection broke goes on where it was, at the same node (XEP-0198, section 5). Method: it has received a
 /// message and not acknowledged it, and another one comes while it is away. Nobody else can take its stream.
 #[tokio::test]
-async fn a_broken_stream_is_resumed() -> Result<()> {
+async fn resumes_a_broken_stream() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
         cluster.add_device(BOB, "phone").await?,
     );
     let accounts = Accounts::new(cluster.local.client_urls())?;
-    let (anns, bobs) = (
+    let (ann_account, bob_account) = (
         Account::add(&accounts, &ann).await?,
         Account::add(&accounts, &bob).await?,
     );
-    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
-    let mut first = log_in(&cluster, 1, &bobs).await?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
+    let mut first = log_in(&cluster, 1, &bob_account).await?;
     first.bind().await?;
     let enable = "<enable xmlns='urn:xmpp:sm:3' resume='true'/><presence/>";
-    first.say(enable).await?;
-    let enabled = first.until("resume='true'").await?;
+    first.send_raw(enable).await?;
+    let enabled = first.read_until("resume='true'").await?;
     let id = enabled.split("id='").nth(1).context("no id")?;
     let id = id.split('\'').next().unwrap_or_default();
     sender
-        .send_all(BOB, "one", &[b"the first".to_vec()], LIMIT)
+        .send_all(BOB, "one", &[b"the first".to_vec()], STEP_TIMEOUT)
         .await?;
-    first.until("the first").await?;
+    first.read_until("the first").await?;
     drop(first);
     sender
-        .send_all(BOB, "two", &[b"the second".to_vec()], LIMIT)
+        .send_all(BOB, "two", &[b"the second".to_vec()], STEP_TIMEOUT)
         .await?;
 
     let resume = format!("<resume xmlns='urn:xmpp:sm:3' previd='{id}' h='0'/>");
-    let mut stranger = log_in(&cluster, 1, &anns).await?;
-    stranger.say(&resume).await?;
-    stranger.until("item-not-found").await?;
-    let mut second = log_in(&cluster, 1, &bobs).await?;
-    second.say(&resume).await?;
-    let resumed = second.until("<resumed").await? + &second.until("/>").await?;
+    let mut stranger = log_in(&cluster, 1, &ann_account).await?;
+    stranger.send_raw(&resume).await?;
+    stranger.read_until("item-not-found").await?;
+    let mut second = log_in(&cluster, 1, &bob_account).await?;
+    second.send_raw(&resume).await?;
+    let resumed = second.read_until("<resumed").await? + &second.read_until("/>").await?;
     ensure!(resumed.contains("h='1'"), "{resumed}");
-    second.until("the first").await?;
-    second.until("the second").await?;
-    cluster.pass().await
+    second.read_until("the first").await?;
+    second.read_until("the second").await?;
+    cluster.finish().await
 }
 
 /// Goal: a program that sends a message and leaves at once has sent it. Method: everything in one packet.
 #[tokio::test]
-async fn a_message_before_the_end_of_the_stream_is_sent() -> Result<()> {
+async fn message_sent_just_before_stream_close_is_accepted() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(1)).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
@@ -72,20 +72,20 @@ async fn a_message_before_the_end_of_the_stream_is_sent() -> Result<()> {
     let bind = "<iq type='set' id='b'><bind xmlns='urn:ietf:params:xml:ns:xmpp-bind'/></iq>";
     let message = format!("<message type='chat' to='{BOB}@localhost'><body>Bye</body></message>");
     client
-        .say(&format!("{bind}{message}</stream:stream>"))
+        .send_raw(&format!("{bind}{message}</stream:stream>"))
         .await?;
-    client.until("</stream:stream>").await?;
+    client.read_until("</stream:stream>").await?;
     ensure!(
         cluster.queued_entries(BOB).await? == 1,
         "{bob:?} gets nothing"
     );
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: the second tick comes, even if the sender has left before the message was delivered. Method: Ann writes to Bob, who is away,
 /// and leaves. Bob reads the message, and Ann logs in at another node.
 #[tokio::test]
-async fn ticks_wait_for_the_sender() -> Result<()> {
+async fn receipts_are_queued_for_an_offline_sender() -> Result<()> {
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
     let (ann, bob) = (
         cluster.add_device(ANN, "phone").await?,
@@ -96,29 +96,33 @@ async fn ticks_wait_for_the_sender() -> Result<()> {
     let mut first = log_in(&cluster, 1, &account).await?;
     first.bind().await?;
     first
-        .say(&format!(
+        .send_raw(&format!(
             "<enable xmlns='urn:xmpp:sm:3'/><presence/><message type='chat' id='7' to='{BOB}@localhost'><body>Hi</body>\
              <request xmlns='urn:xmpp:receipts'/></message>"
         ))
         .await?;
-    first.until("h='2'").await?;
-    first.say("</stream:stream>").await?;
-    first.until("</stream:stream>").await?;
+    first.read_until("h='2'").await?;
+    first.send_raw("</stream:stream>").await?;
+    first.read_until("</stream:stream>").await?;
 
-    let phone = Client::connect(cluster.anywhere(&bob).attach(AttachOptions::default()))?;
+    let phone = Client::connect(
+        cluster
+            .client_options(&bob)
+            .attach(AttachOptions::default()),
+    )?;
     let mut entries = phone.entries();
-    let came = within(LIMIT, "the message", entries.next()).await?;
-    let Some(Incoming::Delivery(delivery)) = came else {
-        anyhow::bail!("{came:?}");
+    let received = with_timeout(STEP_TIMEOUT, "the message", entries.next()).await?;
+    let Some(Incoming::Delivery(delivery)) = received else {
+        anyhow::bail!("{received:?}");
     };
     phone.ack(delivery.cursor());
     phone.acked(delivery.cursor()).await?;
 
     let mut second = log_in(&cluster, 2, &account).await?;
     second.bind().await?;
-    second.say("<presence/>").await?;
+    second.send_raw("<presence/>").await?;
     second
-        .until("<received xmlns='urn:xmpp:receipts' id='7'")
+        .read_until("<received xmlns='urn:xmpp:receipts' id='7'")
         .await?;
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -6,57 +6,58 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
-use roost_chaos_tests::recording_client::{Pending, Witness, drained};
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until, within};
-use roost_client::{Answer, Code, ConnectionState, Credentials, ServerError};
+use roost_chaos_tests::recording_client::{PendingSend, RecordingClient, record_drained};
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until, with_timeout};
+use roost_client::{Code, ConnectionState, Credentials, SendResult, ServerError};
 
-use crate::tmpfs::{Room, failure_mark};
-use crate::{ANN, BOB, CAROL, INTERNAL, LIMIT};
+use crate::tmpfs::{Tmpfs, failure_marker};
+use crate::{ANN, BOB, CAROL, EXIT_INTERNAL, STEP_TIMEOUT};
 
-const ROOM_MIB: u64 = 192;
+const DISK_MIB: u64 = 192;
 const RESERVE_PERCENT: u64 = 20;
 const MESSAGES: usize = 100;
 /// Number of entries of the users whose acknowledgements and expiry are tested while the disk is low.
-const KEPT: usize = 20;
+const QUEUED_ENTRIES: usize = 20;
 const TTL: Duration = Duration::from_secs(3);
 
-struct Stage {
+struct Fixture {
     cluster: TestCluster,
-    rooms: Vec<Room>,
-    sender: Witness,
+    disks: Vec<Tmpfs>,
+    sender: RecordingClient,
     bob: Credentials,
     carol: Credentials,
     sent: Cell<usize>,
 }
 
-impl Stage {
+impl Fixture {
     async fn start(toml: &str) -> Result<Self> {
-        let cluster = TestCluster::prepare(Setup::nodes(3).toml(toml).alone(), |config| config)?;
-        let rooms = cluster
+        let cluster =
+            TestCluster::prepare(Setup::nodes(3).toml(toml).exclusive(), |config| config)?;
+        let disks = cluster
             .local
             .nodes()
             .iter()
-            .map(|node| Room::create(node.data_dir(), ROOM_MIB))
+            .map(|node| Tmpfs::create(node.data_dir(), DISK_MIB))
             .collect::<Result<Vec<_>>>()?;
         let mut cluster = cluster;
         cluster.local.start_all()?;
         cluster.local.wait_ready().await?;
         let ann = cluster.add_device(ANN, "phone").await?;
         Ok(Self {
-            sender: Witness::connect(&cluster.history, cluster.anywhere(&ann))?,
+            sender: RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?,
             bob: cluster.add_device(BOB, "phone").await?,
             carol: cluster.add_device(CAROL, "phone").await?,
-            rooms,
+            disks,
             cluster,
             sent: Cell::new(0),
         })
     }
 
-    fn room(&self, k: u16) -> &Room {
-        &self.rooms[usize::from(k) - 1]
+    fn disk(&self, k: u16) -> &Tmpfs {
+        &self.disks[usize::from(k) - 1]
     }
 
-    async fn begin(&self, bytes: usize) -> Result<Pending> {
+    async fn start_send(&self, bytes: usize) -> Result<PendingSend> {
         self.sent.set(self.sent.get() + 1);
         let id = format!("m-{}", self.sent.get());
         self.sender.send(BOB, &id, vec![b'm'; bytes], None).await
@@ -65,48 +66,48 @@ impl Stage {
     async fn send(&self, count: usize) -> Result<()> {
         let mut pending = Vec::with_capacity(count);
         for _ in 0..count {
-            pending.push(self.begin(100).await?);
+            pending.push(self.start_send(100).await?);
         }
         for pending in pending {
-            let response = self.sender.answer(pending, LIMIT).await?;
+            let response = self.sender.wait_response(pending, STEP_TIMEOUT).await?;
             ensure!(response.is_accepted(), "{response:?}");
         }
         Ok(())
     }
 
     /// Waits until node `k` leads no shard.
-    async fn sheds(&self, k: u16) -> Result<()> {
+    async fn wait_for_step_down(&self, k: u16) -> Result<()> {
         let name = self.cluster.local.node(k).name();
         let admin = self.cluster.admin()?;
-        until(LIMIT, "the node leads nothing", async || {
+        poll_until(STEP_TIMEOUT, "the node leads nothing", async || {
             let status = admin.status().await?;
-            let own = status.nodes.iter().find(|node| node.name == name);
-            let own = own
+            let target = status.nodes.iter().find(|node| node.name == name);
+            let target = target
                 .context("the status does not contain the node")?
                 .id
                 .clone();
-            let all = status.shards.iter().all(|shard| !shard.leader.is_empty());
-            let leads = status.shards.iter().any(|shard| shard.leader == own);
-            Ok((all && !leads).then_some(()))
+            let all_have_leaders = status.shards.iter().all(|shard| !shard.leader.is_empty());
+            let leads = status.shards.iter().any(|shard| shard.leader == target);
+            Ok((all_have_leaders && !leads).then_some(()))
         })
         .await
     }
 
     /// Checks that Bob gets every accepted message, once and in order.
-    async fn listen(self) -> Result<()> {
-        let listener = Witness::listen(
+    async fn verify_and_finish(self) -> Result<()> {
+        let listener = RecordingClient::listen(
             &self.cluster.history,
-            self.cluster.anywhere(&self.bob),
+            self.cluster.client_options(&self.bob),
             None,
         )?;
-        let deliveries = listener.receive(self.sent.get(), LIMIT).await?;
+        let deliveries = listener.receive(self.sent.get(), STEP_TIMEOUT).await?;
         listener
-            .ack(deliveries[self.sent.get() - 1].cursor(), LIMIT)
+            .ack(deliveries[self.sent.get() - 1].cursor(), STEP_TIMEOUT)
             .await?;
-        drained(&self.cluster.history, &self.bob);
+        record_drained(&self.cluster.history, &self.bob);
         // A mounted directory cannot be removed.
-        drop(self.rooms);
-        self.cluster.pass().await
+        drop(self.disks);
+        self.cluster.finish().await
     }
 }
 
@@ -115,64 +116,74 @@ impl Stage {
 /// itself. Method: file systems in memory, filled from outside: one with bytes, a second with empty files, which use up
 /// inodes but not space. `df` shows that both are below the reserve.
 #[tokio::test]
-async fn below_the_reserve_nothing_new_is_taken() -> Result<()> {
+async fn rejects_new_messages_below_the_disk_reserve() -> Result<()> {
     let reserve = format!("[storage]\ndisk_reserve_percent = {RESERVE_PERCENT}\n");
-    let stage = Stage::start(&reserve).await?;
-    let first = stage.cluster.leader_of(BOB).await?;
-    stage.send(MESSAGES).await?;
-    let bodies = vec![vec![b'k'; 100]; KEPT];
-    stage.sender.send_all(CAROL, "kept", &bodies, LIMIT).await?;
+    let fixture = Fixture::start(&reserve).await?;
+    let first = fixture.cluster.leader_of(BOB).await?;
+    fixture.send(MESSAGES).await?;
+    let bodies = vec![vec![b'k'; 100]; QUEUED_ENTRIES];
+    fixture
+        .sender
+        .send_all(CAROL, "kept", &bodies, STEP_TIMEOUT)
+        .await?;
 
-    stage.room(first).fill_below(RESERVE_PERCENT)?;
-    stage
+    fixture.disk(first).fill_below(RESERVE_PERCENT)?;
+    fixture
         .cluster
-        .fault(format!("node {first} is below its reserve"));
-    stage.sheds(first).await?;
-    stage.send(MESSAGES).await?;
+        .record_fault(format!("node {first} is below its reserve"));
+    fixture.wait_for_step_down(first).await?;
+    fixture.send(MESSAGES).await?;
 
-    for number in 0..KEPT {
+    for number in 0..QUEUED_ENTRIES {
         let id = format!("short-{number}");
-        let pending = stage.sender.send(CAROL, &id, "short", Some(TTL)).await?;
-        stage.sender.answer(pending, LIMIT).await?;
+        let pending = fixture.sender.send(CAROL, &id, "short", Some(TTL)).await?;
+        fixture.sender.wait_response(pending, STEP_TIMEOUT).await?;
     }
     let second = first % 3 + 1;
-    stage.room(second).take_inodes_below(RESERVE_PERCENT)?;
-    stage
+    fixture.disk(second).consume_inodes_below(RESERVE_PERCENT)?;
+    fixture
         .cluster
-        .fault(format!("node {second} has few inodes left"));
-    let rejected = rejected_for_room(&stage).await?;
+        .record_fault(format!("node {second} has few inodes left"));
+    let rejected = send_until_disk_low(&fixture).await?;
 
     // Within the reserve, Carol's acknowledged entries and expired entries are still removed.
-    let listener = Witness::listen(
-        &stage.cluster.history,
-        stage.cluster.anywhere(&stage.carol),
+    let listener = RecordingClient::listen(
+        &fixture.cluster.history,
+        fixture.cluster.client_options(&fixture.carol),
         None,
     )?;
-    let deliveries = listener.receive(KEPT, LIMIT).await?;
-    listener.ack(deliveries[KEPT - 1].cursor(), LIMIT).await?;
+    let deliveries = listener.receive(QUEUED_ENTRIES, STEP_TIMEOUT).await?;
+    listener
+        .ack(deliveries[QUEUED_ENTRIES - 1].cursor(), STEP_TIMEOUT)
+        .await?;
     listener.close().await;
-    stage.cluster.wait_queued(CAROL, 0).await?;
+    fixture.cluster.wait_queued(CAROL, 0).await?;
     ensure!(
-        rejection(&stage.sender).is_some(),
+        current_rejection(&fixture.sender).is_some(),
         "the disk had room again too early"
     );
 
     for k in [first, second] {
-        stage.room(k).free()?;
+        fixture.disk(k).free()?;
     }
-    stage.cluster.fault("there is room again");
+    fixture.cluster.record_fault("there is room again");
     let response = rejected.await?;
     ensure!(response.is_accepted(), "{response:?}");
-    stage.send(MESSAGES).await?;
-    stage.listen().await
+    fixture.send(MESSAGES).await?;
+    fixture.verify_and_finish().await
 }
 
 /// Sends messages one after the other until one is rejected with `DISK_LOW`. Returns the future of its final answer.
-async fn rejected_for_room(stage: &Stage) -> Result<LocalBoxFuture<'_, Result<Answer>>> {
+async fn send_until_disk_low(fixture: &Fixture) -> Result<LocalBoxFuture<'_, Result<SendResult>>> {
     loop {
-        let pending = stage.begin(100).await?;
-        let mut response = stage.sender.answer(pending, LIMIT).boxed_local();
-        let rejected = until(LIMIT, "a rejection", async || Ok(rejection(&stage.sender)));
+        let pending = fixture.start_send(100).await?;
+        let mut response = fixture
+            .sender
+            .wait_response(pending, STEP_TIMEOUT)
+            .boxed_local();
+        let rejected = poll_until(STEP_TIMEOUT, "a rejection", async || {
+            Ok(current_rejection(&fixture.sender))
+        });
         tokio::select! {
             response = &mut response => ensure!(response?.is_accepted(), "the message got a final rejection"),
             rejection = rejected => {
@@ -184,8 +195,8 @@ async fn rejected_for_room(stage: &Stage) -> Result<LocalBoxFuture<'_, Result<An
     }
 }
 
-fn rejection(sender: &Witness) -> Option<ServerError> {
-    match sender.client().trouble() {
+fn current_rejection(sender: &RecordingClient) -> Option<ServerError> {
+    match sender.client().connection_state() {
         Some(ConnectionState::Rejected(rejection)) => Some(rejection),
         _ => None,
     }
@@ -196,50 +207,53 @@ fn rejection(sender: &Witness) -> Option<ServerError> {
 /// filled, which a canary that does not fit proves, and messages are sent until the node ends. The end of the process frees
 /// space (preallocated log, unfinished tables), so the disk is filled again before the restart.
 #[tokio::test]
-async fn without_any_room_the_node_ends_and_comes_back() -> Result<()> {
+async fn node_exits_on_a_full_disk_and_recovers() -> Result<()> {
     // The node first uses up the space that was preallocated for its log.
     const BODY_BYTES: usize = 20_000;
     const BODIES_MAX: usize = 3_000;
-    let mut stage = Stage::start("[storage]\ndisk_reserve_percent = 0\n").await?;
-    stage.send(MESSAGES).await?;
-    let full = stage.cluster.leader_of(BOB).await?;
-    stage.room(full).fill()?;
-    stage
+    let mut fixture = Fixture::start("[storage]\ndisk_reserve_percent = 0\n").await?;
+    fixture.send(MESSAGES).await?;
+    let full = fixture.cluster.leader_of(BOB).await?;
+    fixture.disk(full).fill()?;
+    fixture
         .cluster
-        .fault(format!("node {full} has no room at all"));
+        .record_fault(format!("node {full} has no room at all"));
     for _ in 0..BODIES_MAX {
-        let pending = stage.begin(BODY_BYTES).await?;
-        let response = stage.sender.answer(pending, LIMIT).await?;
+        let pending = fixture.start_send(BODY_BYTES).await?;
+        let response = fixture.sender.wait_response(pending, STEP_TIMEOUT).await?;
         ensure!(response.is_accepted(), "{response:?}");
-        if !stage.cluster.local.node_mut(full).is_running() {
+        if !fixture.cluster.local.node_mut(full).is_running() {
             break;
         }
     }
-    let node = stage.cluster.local.node_mut(full);
-    let status = within(LIMIT, "the end of the node", node.wait()).await??;
-    let mark = failure_mark(&node.data_dir());
-    let log = stage.cluster.log(full)?;
-    ensure!(status.code() == Some(INTERNAL), "{status}: {log}");
+    let node = fixture.cluster.local.node_mut(full);
+    let status = with_timeout(STEP_TIMEOUT, "the end of the node", node.wait()).await??;
+    let marker = failure_marker(&node.data_dir());
+    let log = fixture.cluster.log(full)?;
+    ensure!(status.code() == Some(EXIT_INTERNAL), "{status}: {log}");
     ensure!(log.contains("No space left on device"), "{log}");
-    ensure!(mark.exists(), "there is no {}", mark.display());
+    ensure!(marker.exists(), "there is no {}", marker.display());
 
-    println!("its end gave back {} bytes", stage.room(full).available()?);
-    stage.room(full).fill()?;
-    stage.send(MESSAGES).await?;
-    let node = stage.cluster.local.node_mut(full);
+    println!(
+        "its end gave back {} bytes",
+        fixture.disk(full).available_bytes()?
+    );
+    fixture.disk(full).fill()?;
+    fixture.send(MESSAGES).await?;
+    let node = fixture.cluster.local.node_mut(full);
     node.start()?;
-    let status = within(LIMIT, "the rejection", node.wait()).await??;
-    let log = stage.cluster.log(full)?;
+    let status = with_timeout(STEP_TIMEOUT, "the rejection", node.wait()).await??;
+    let log = fixture.cluster.log(full)?;
     ensure!(!status.success(), "the node started on a full disk");
     ensure!(log.contains("still fails its test"), "{log}");
 
-    stage.room(full).free()?;
-    stage.cluster.restart(full).await?;
-    ensure!(!mark.exists(), "the mark is still there");
+    fixture.disk(full).free()?;
+    fixture.cluster.restart(full).await?;
+    ensure!(!marker.exists(), "the mark is still there");
     // With another node killed, this node is needed for a majority.
     let other = full % 3 + 1;
-    stage.cluster.kill(other).await?;
-    stage.send(MESSAGES).await?;
-    stage.cluster.restart(other).await?;
-    stage.listen().await
+    fixture.cluster.kill(other).await?;
+    fixture.send(MESSAGES).await?;
+    fixture.cluster.restart(other).await?;
+    fixture.verify_and_finish().await
 }

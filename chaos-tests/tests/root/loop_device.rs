@@ -12,7 +12,7 @@ use crate::system_commands::run;
 const SIZE_BYTES: u64 = 1 << 30;
 /// Calls `EXT4_IOC_SHUTDOWN` with `EXT4_GOING_FLAGS_NOLOGFLUSH` for every directory given. One process does it for all, so
 /// that they stop within microseconds. In Perl, which every Debian has, because an ioctl needs unsafe Rust.
-const SHUTDOWN: &str = r#"
+const SHUTDOWN_SCRIPT: &str = r#"
     my @open = map { open(my $d, "<", $_) or die "$_: $!"; $d } @ARGV;
     my $flag = pack("L", 2);
     for (@open) { ioctl($_, 0x8004587d, $flag) or die "ioctl: $!"; }
@@ -31,8 +31,9 @@ pub(crate) struct Disk {
 impl Disk {
     /// Creates a file system in `image` and mounts it on `mount`.
     pub(crate) fn create(image: PathBuf, mount: PathBuf) -> Result<Self> {
-        let root = fs::metadata("/proc/self").map(|own| std::os::unix::fs::MetadataExt::uid(&own));
-        ensure!(root? == 0, "power loss needs root: it mounts file systems");
+        let uid = fs::metadata("/proc/self")
+            .map(|metadata| std::os::unix::fs::MetadataExt::uid(&metadata));
+        ensure!(uid? == 0, "power loss needs root: it mounts file systems");
         File::create(&image)?.set_len(SIZE_BYTES)?;
         fs::create_dir_all(&mount)?;
         run(Command::new("mkfs.ext4")
@@ -84,7 +85,7 @@ impl Drop for Disk {
 pub(crate) fn power_off(disks: &[Disk]) -> Result<()> {
     let mounts = disks.iter().map(|disk| disk.mount.as_path());
     run(Command::new("perl")
-        .args(["-e", SHUTDOWN])
+        .args(["-e", SHUTDOWN_SCRIPT])
         .args(mounts.map(Path::as_os_str)))
 }
 
@@ -97,8 +98,8 @@ fn only_synced_files_survive_a_power_loss() -> Result<()> {
         directory.path().join("image"),
         directory.path().join("mount"),
     )?;
-    let kept = disk.mount.join("kept");
-    let file = File::create(&kept)?;
+    let synced = disk.mount.join("kept");
+    let file = File::create(&synced)?;
     std::io::Write::write_all(&mut &file, b"synced")?;
     file.sync_all()?;
     disk.write_canary()?;
@@ -106,6 +107,9 @@ fn only_synced_files_survive_a_power_loss() -> Result<()> {
     power_off(&disks)?;
     drop(file);
     disks[0].power_on()?;
-    ensure!(fs::read(&kept)? == b"synced", "the synced file is damaged");
+    ensure!(
+        fs::read(&synced)? == b"synced",
+        "the synced file is damaged"
+    );
     Ok(())
 }

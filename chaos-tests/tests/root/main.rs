@@ -13,9 +13,9 @@ mod tmpfs;
 use std::time::Duration;
 
 /// Limit for each step of a test, on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Exit code of a node that had to stop.
-const INTERNAL: i32 = 2;
+const EXIT_INTERNAL: i32 = 2;
 
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_client::Credentials;
 use roost_local::Config;
@@ -13,25 +13,25 @@ use crate::loop_device::{Disk, power_off};
 
 const ANN: &str = "+15550001";
 const USERS: [&str; 2] = ["+15550002", "+15550003"];
-const LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of accepted messages before the power loss, with more in flight.
-const ACCEPTED: usize = 1_000;
-const PIPELINE: usize = 64;
+const ACCEPTED_BEFORE_LOSS: usize = 1_000;
+const PIPELINE_DEPTH: usize = 64;
 /// A library that makes every sync do nothing (Debian's `eatmydata`).
-const NO_SYNC: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
+const LIBEATMYDATA: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 
 /// A cluster with a separate disk for each node.
-struct Stage {
+struct Fixture {
     cluster: TestCluster,
     disks: Vec<Disk>,
 }
 
-async fn stage(adapt: impl FnOnce(Config) -> Config) -> Result<Stage> {
+async fn start_fixture(configure: impl FnOnce(Config) -> Config) -> Result<Fixture> {
     // The small file systems hold only the nodes' data, so they need no reserve.
     let setup = Setup::nodes(3)
-        .alone()
+        .exclusive()
         .toml("[storage]\ndisk_reserve_percent = 0\n");
-    let cluster = TestCluster::prepare(setup, adapt)?;
+    let cluster = TestCluster::prepare(setup, configure)?;
     let disks = cluster
         .local
         .nodes()
@@ -41,13 +41,13 @@ async fn stage(adapt: impl FnOnce(Config) -> Config) -> Result<Stage> {
             Disk::create(image, node.data_dir())
         })
         .collect::<Result<Vec<_>>>()?;
-    let mut stage = Stage { cluster, disks };
-    stage.cluster.local.start_all()?;
-    stage.cluster.local.wait_ready().await?;
-    Ok(stage)
+    let mut fixture = Fixture { cluster, disks };
+    fixture.cluster.local.start_all()?;
+    fixture.cluster.local.wait_ready().await?;
+    Ok(fixture)
 }
 
-impl Stage {
+impl Fixture {
     /// Sends until enough messages are accepted, cuts the power of all three nodes at that moment, and restores it.
     async fn lose_power_under_load(&mut self) -> Result<Vec<Credentials>> {
         let cluster = &mut self.cluster;
@@ -56,30 +56,30 @@ impl Stage {
         for user in USERS {
             offline.push(cluster.add_device(user, "phone").await?);
         }
-        let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
-        let mut under_way = FuturesUnordered::new();
+        let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
+        let mut in_flight = FuturesUnordered::new();
         let (mut sent, mut accepted) = (0, 0);
-        while accepted < ACCEPTED {
-            while under_way.len() < PIPELINE {
+        while accepted < ACCEPTED_BEFORE_LOSS {
+            while in_flight.len() < PIPELINE_DEPTH {
                 sent += 1;
                 let body = format!("message {sent} {}", "x".repeat(100));
                 let to = USERS[sent % USERS.len()];
                 let pending = sender.send(to, &format!("m-{sent}"), body, None).await?;
-                under_way.push(sender.answer(pending, LIMIT));
+                in_flight.push(sender.wait_response(pending, STEP_TIMEOUT));
             }
-            let response = under_way
+            let response = in_flight
                 .next()
                 .await
                 .context("no message is in flight")??;
             ensure!(response.is_accepted(), "{response:?}");
             accepted += 1;
-            if accepted == ACCEPTED - PIPELINE {
+            if accepted == ACCEPTED_BEFORE_LOSS - PIPELINE_DEPTH {
                 for disk in &self.disks {
                     disk.write_canary()?;
                 }
             }
         }
-        cluster.fault("power loss of all");
+        cluster.record_fault("power loss of all");
         power_off(&self.disks)?;
         cluster.local.kill_all().await?;
         for disk in &self.disks {
@@ -88,20 +88,21 @@ impl Stage {
         Ok(offline)
     }
 
-    async fn start_and_listen(&mut self, offline: &[Credentials]) -> Result<()> {
+    async fn restart_and_verify(&mut self, offline: &[Credentials]) -> Result<()> {
         let cluster = &mut self.cluster;
         cluster.local.start_all()?;
         cluster.local.wait_ready().await?;
         for device in offline {
             let queued = cluster.queued_entries(&device.user).await? as usize;
-            let listener = Witness::listen(&cluster.history, cluster.anywhere(device), None)?;
-            listener.receive(queued, LIMIT).await?;
-            drained(&cluster.history, device);
+            let listener =
+                RecordingClient::listen(&cluster.history, cluster.client_options(device), None)?;
+            listener.receive(queued, STEP_TIMEOUT).await?;
+            record_drained(&cluster.history, device);
         }
         cluster.check()
     }
 
-    fn a_node_rejects_its_store(&self) -> Result<bool> {
+    fn has_corrupt_store(&self) -> Result<bool> {
         for node in self.cluster.local.nodes() {
             if self.cluster.log(node.number())?.contains("damaged") {
                 return Ok(true);
@@ -115,51 +116,56 @@ impl Stage {
 /// the thousandth *accepted*, all three file systems are shut down without a flush of their journals. A file that was never
 /// synced must be gone from each, and every accepted message must arrive.
 #[tokio::test]
-async fn nothing_accepted_is_lost_with_the_power_of_all_nodes() -> Result<()> {
-    let mut stage = stage(|config| config).await?;
-    let offline = stage.lose_power_under_load().await?;
-    stage.start_and_listen(&offline).await?;
-    let Stage { cluster, disks } = stage;
+async fn accepted_messages_survive_power_loss_on_all_nodes() -> Result<()> {
+    let mut fixture = start_fixture(|config| config).await?;
+    let offline = fixture.lose_power_under_load().await?;
+    fixture.restart_and_verify(&offline).await?;
+    let Fixture { cluster, disks } = fixture;
     drop(disks);
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Goal: the test above can fail. Method: the same with nodes whose syncs do nothing. Either messages must be missing, or
 /// the cluster must not start.
 #[tokio::test]
-async fn without_syncs_power_loss_is_noticed() -> Result<()> {
+async fn power_loss_is_detected_with_syncs_disabled() -> Result<()> {
     ensure!(
-        std::path::Path::new(NO_SYNC).exists() || install_no_sync(),
-        "{NO_SYNC} is needed: apt-get install libeatmydata1"
+        std::path::Path::new(LIBEATMYDATA).exists() || install_libeatmydata(),
+        "{LIBEATMYDATA} is needed: apt-get install libeatmydata1"
     );
-    let mut stage = stage(|config| {
+    let mut fixture = start_fixture(|config| {
         (1..=3).fold(config, |config, k| {
             let mut overrides = roost_local::Overrides::default();
-            overrides.env.insert("LD_PRELOAD".into(), NO_SYNC.into());
+            overrides
+                .env
+                .insert("LD_PRELOAD".into(), LIBEATMYDATA.into());
             config.node(k, overrides)
         })
     })
     .await?;
-    let offline = stage.lose_power_under_load().await?;
-    let Err(noticed) = stage.start_and_listen(&offline).await else {
+    let offline = fixture.lose_power_under_load().await?;
+    let Err(failure) = fixture.restart_and_verify(&offline).await else {
         bail!(
             "no message was lost although no data was synced, so the test of power loss proves nothing"
         );
     };
-    let noticed = format!("{noticed:#}");
+    let failure = format!("{failure:#}");
     // Accounts are as durable as messages. Any other failure would be an error in the test.
-    let lost = ["violations of the contract", "is not among the accounts"];
+    let loss_symptoms = ["violations of the contract", "is not among the accounts"];
     ensure!(
-        lost.iter().any(|loss| noticed.contains(loss)) || stage.a_node_rejects_its_store()?,
-        "neither the history nor a node shows the loss: {noticed}"
+        loss_symptoms
+            .iter()
+            .any(|symptom| failure.contains(symptom))
+            || fixture.has_corrupt_store()?,
+        "neither the history nor a node shows the loss: {failure}"
     );
-    println!("without syncs the loss was noticed, as it should be: {noticed}");
-    let Stage { cluster, disks } = stage;
+    println!("without syncs the loss was noticed, as it should be: {failure}");
+    let Fixture { cluster, disks } = fixture;
     drop(disks);
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
-fn install_no_sync() -> bool {
+fn install_libeatmydata() -> bool {
     let mut apt = std::process::Command::new("apt-get");
     apt.args([
         "install",

@@ -8,23 +8,23 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use roost_chaos_tests::test_cluster::until;
+use roost_chaos_tests::test_cluster::poll_until;
 
 /// Longer than any test: the fault ends when it is healed.
 const HANG: &str = "delay_enter=600s";
 const FAIL: &str = "error=EIO";
 /// Name of the node's only thread that syncs.
-const THREAD: &str = "syncer";
-const LIMIT: Duration = Duration::from_secs(10);
+const SYNC_THREAD: &str = "syncer";
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An active fault. It is healed when dropped.
 #[derive(Debug)]
-pub(crate) struct Fault {
+pub(crate) struct SyncFault {
     tracer: Child,
     trace: PathBuf,
 }
 
-impl Fault {
+impl SyncFault {
     /// Makes every sync of the node fail. The trace goes to `directory`.
     pub(crate) async fn fail(pid: u32, directory: &Path) -> Result<Self> {
         Self::inject(pid, FAIL, directory).await
@@ -35,12 +35,12 @@ impl Fault {
         Self::inject(pid, HANG, directory).await
     }
 
-    async fn inject(pid: u32, what: &str, directory: &Path) -> Result<Self> {
+    async fn inject(pid: u32, injection: &str, directory: &Path) -> Result<Self> {
         let trace = directory.join(format!("syncs-of-{pid}.strace"));
-        let thread = thread_of(pid)?;
+        let thread = find_sync_thread(pid)?;
         let tracer = Command::new("strace")
             .args(["-p", &thread.to_string(), "-e", "trace=fdatasync", "-e"])
-            .arg(format!("inject=fdatasync:{what}"))
+            .arg(format!("inject=fdatasync:{injection}"))
             .arg("-o")
             .arg(&trace)
             .stdin(Stdio::null())
@@ -48,15 +48,17 @@ impl Fault {
             .spawn()
             .context("cannot start strace: apt-get install strace")?;
         let fault = Self { tracer, trace };
-        until(LIMIT, "strace has hold of the thread", async || {
-            Ok((tracer_of(pid, thread)? == fault.tracer.id()).then_some(()))
-        })
+        poll_until(
+            ATTACH_TIMEOUT,
+            "strace has hold of the thread",
+            async || Ok((tracer_pid(pid, thread)? == fault.tracer.id()).then_some(())),
+        )
         .await?;
         Ok(fault)
     }
 
     /// Checks in the trace that a sync got an injected error.
-    pub(crate) fn prove_failed(&self) -> Result<()> {
+    pub(crate) fn verify_injected(&self) -> Result<()> {
         let trace = fs::read_to_string(&self.trace)?;
         let failed = trace.contains("EIO") && trace.contains("(INJECTED)");
         ensure!(failed, "no sync failed: {trace}");
@@ -69,7 +71,7 @@ impl Fault {
     }
 }
 
-impl Drop for Fault {
+impl Drop for SyncFault {
     fn drop(&mut self) {
         // The kernel releases the thread when its tracer dies.
         let _ = self.tracer.kill();
@@ -78,8 +80,8 @@ impl Drop for Fault {
 }
 
 /// Words before the command of a node that starts while every sync fails. The trace goes to `trace`.
-pub(crate) fn failing_device(trace: &Path) -> Vec<OsString> {
-    let words = [
+pub(crate) fn failing_sync_wrapper(trace: &Path) -> Vec<OsString> {
+    let args = [
         "strace",
         "-f",
         "--seccomp-bpf",
@@ -91,24 +93,23 @@ pub(crate) fn failing_device(trace: &Path) -> Vec<OsString> {
         "signal=none",
         "-o",
     ];
-    words
-        .into_iter()
+    args.into_iter()
         .map(OsString::from)
         .chain([trace.into()])
         .collect()
 }
 
-fn thread_of(pid: u32) -> Result<u32> {
+fn find_sync_thread(pid: u32) -> Result<u32> {
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         let task = task?;
-        if fs::read_to_string(task.path().join("comm"))?.trim() == THREAD {
+        if fs::read_to_string(task.path().join("comm"))?.trim() == SYNC_THREAD {
             return Ok(task.file_name().to_string_lossy().parse()?);
         }
     }
-    anyhow::bail!("process {pid} has no thread {THREAD}")
+    anyhow::bail!("process {pid} has no thread {SYNC_THREAD}")
 }
 
-fn tracer_of(pid: u32, thread: u32) -> Result<u32> {
+fn tracer_pid(pid: u32, thread: u32) -> Result<u32> {
     let status = fs::read_to_string(format!("/proc/{pid}/task/{thread}/status"))?;
     let line = status
         .lines()

@@ -14,7 +14,7 @@ const PAGE_BYTES: usize = 4096;
 const CHUNK_BYTES: usize = 1 << 20;
 const BALLAST: &str = "ballast";
 /// Directory for the empty files.
-const FILES: &str = "files";
+const EMPTY_FILES_DIR: &str = "files";
 /// Number of inodes. A node needs less than a hundred.
 const INODES: u64 = 1_000;
 /// File that must not fit into a full file system.
@@ -22,11 +22,11 @@ const CANARY: &str = "canary";
 
 /// A mounted file system of a fixed size. It is unmounted when dropped.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct Tmpfs {
     mount: PathBuf,
 }
 
-impl Room {
+impl Tmpfs {
     /// Mounts a file system of `size_mib` MiB on `mount`.
     pub(crate) fn create(mount: PathBuf, size_mib: u64) -> Result<Self> {
         fs::create_dir_all(&mount)?;
@@ -40,9 +40,9 @@ impl Room {
 
     /// Fills the file system until less than this share is free, and checks it.
     pub(crate) fn fill_below(&self, percent: u64) -> Result<()> {
-        let mut ballast = self.ballast()?;
+        let mut ballast = self.open_ballast()?;
         loop {
-            let (available, total) = self.space(["avail", "size"])?;
+            let (available, total) = self.query_df(["avail", "size"])?;
             if available * 100 < total * percent {
                 return Ok(());
             }
@@ -52,11 +52,11 @@ impl Room {
     }
 
     /// Creates empty files until less than this share of the inodes is free, and checks it.
-    pub(crate) fn take_inodes_below(&self, percent: u64) -> Result<()> {
-        let files = self.mount.join(FILES);
+    pub(crate) fn consume_inodes_below(&self, percent: u64) -> Result<()> {
+        let files = self.mount.join(EMPTY_FILES_DIR);
         fs::create_dir(&files)?;
         for number in 0..INODES {
-            let (available, total) = self.space(["iavail", "itotal"])?;
+            let (available, total) = self.query_df(["iavail", "itotal"])?;
             if available * 100 < total * percent {
                 return Ok(());
             }
@@ -70,7 +70,7 @@ impl Room {
 
     /// Fills the file system to the last page. A canary that does not fit proves it.
     pub(crate) fn fill(&self) -> Result<()> {
-        let mut ballast = self.ballast()?;
+        let mut ballast = self.open_ballast()?;
         for bytes in [CHUNK_BYTES, PAGE_BYTES] {
             let chunk = vec![b'b'; bytes];
             while !is_full(ballast.write_all(&chunk))? {}
@@ -82,14 +82,14 @@ impl Room {
         Ok(())
     }
 
-    pub(crate) fn available(&self) -> Result<u64> {
-        let space = self.space(["avail", "size"])?;
+    pub(crate) fn available_bytes(&self) -> Result<u64> {
+        let space = self.query_df(["avail", "size"])?;
         Ok(space.0)
     }
 
     /// Removes the files that fill the file system.
     pub(crate) fn free(&self) -> Result<()> {
-        let files = self.mount.join(FILES);
+        let files = self.mount.join(EMPTY_FILES_DIR);
         if files.exists() {
             fs::remove_dir_all(files).context("cannot remove the empty files")
         } else {
@@ -97,14 +97,14 @@ impl Room {
         }
     }
 
-    fn ballast(&self) -> Result<File> {
+    fn open_ballast(&self) -> Result<File> {
         let path = self.mount.join(BALLAST);
         let file = File::options().create(true).append(true).open(path);
         file.context("cannot write the ballast")
     }
 
     /// Free and total amount, from two columns of `df`.
-    fn space(&self, [available, total]: [&str; 2]) -> Result<(u64, u64)> {
+    fn query_df(&self, [available, total]: [&str; 2]) -> Result<(u64, u64)> {
         let output = Command::new("df")
             .arg(format!("--output={available},{total}"))
             .arg("--block-size=1")
@@ -119,15 +119,15 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         let _ = run(Command::new("umount").arg("--lazy").arg(&self.mount));
     }
 }
 
 /// Whether a write failed for lack of space. Any other failure is an error in the test.
-fn is_full(written: std::io::Result<()>) -> Result<bool> {
-    match written {
+fn is_full(write_result: std::io::Result<()>) -> Result<bool> {
+    match write_result {
         Ok(()) => Ok(false),
         Err(error) if error.kind() == ErrorKind::StorageFull => Ok(true),
         Err(error) => Err(error.into()),
@@ -135,6 +135,6 @@ fn is_full(written: std::io::Result<()>) -> Result<bool> {
 }
 
 /// The file that a node leaves after a failed write or sync.
-pub(crate) fn failure_mark(data_dir: &Path) -> PathBuf {
+pub(crate) fn failure_marker(data_dir: &Path) -> PathBuf {
     data_dir.join("store/SYNC_FAILED")
 }

@@ -41,7 +41,7 @@ pub struct Credentials {
 pub enum CredentialsError {
     /// A name that cannot be part of a path.
     #[error("{0:?} cannot be the name of a file: use letters, digits, '.', '_', '-', '+'")]
-    Name(String),
+    InvalidName(String),
     /// No device of this user has credentials here.
     #[error("no credentials in {}: sign up or link this device first, or name another directory", .0.display())]
     NotFound(PathBuf),
@@ -55,7 +55,7 @@ pub enum CredentialsError {
     },
     /// The file exists already.
     #[error("{} exists already: remove the device first, or delete the file if no cluster has this device", .0.display())]
-    Exists(PathBuf),
+    AlreadyExists(PathBuf),
     /// The file does not have the format that this library writes.
     #[error("{} is not a credentials file: {source}", path.display())]
     Format {
@@ -66,7 +66,7 @@ pub enum CredentialsError {
     },
     /// A file operation failed.
     #[error("{}: {source}", path.display())]
-    File {
+    Io {
         /// The file or directory.
         path: PathBuf,
         /// What the system says.
@@ -77,7 +77,7 @@ pub enum CredentialsError {
 impl Credentials {
     /// Draws a new random key.
     #[must_use]
-    pub fn draw_key() -> Bytes {
+    pub fn generate_key() -> Bytes {
         let mut key = [0u8; KEY_BYTES];
         rand::rng().fill(&mut key);
         Bytes::copy_from_slice(&key)
@@ -88,7 +88,7 @@ impl Credentials {
     /// # Errors
     /// When a name cannot be part of a path.
     pub fn path(dir: &Path, user: &str, device_name: &str) -> Result<PathBuf, CredentialsError> {
-        Ok(user_dir(dir, user)?.join(format!("{}.json", checked(device_name)?)))
+        Ok(user_dir(dir, user)?.join(format!("{}.json", validate_name(device_name)?)))
     }
 
     /// Writes the file atomically, readable by its owner only, and returns its path. Never replaces an existing file.
@@ -97,7 +97,7 @@ impl Credentials {
     /// When the file exists, or a file operation fails.
     pub fn save(&self, dir: &Path) -> Result<PathBuf, CredentialsError> {
         let path = Self::path(dir, &self.user, &self.device_name)?;
-        make_dir(&user_dir(dir, &self.user)?)?;
+        create_private_dir(&user_dir(dir, &self.user)?)?;
         write_new(&path, self)?;
         Ok(path)
     }
@@ -113,7 +113,7 @@ impl Credentials {
     ) -> Result<Self, CredentialsError> {
         let path = match device_name {
             Some(name) => Self::path(dir, user, name)?,
-            None => only_file(&user_dir(dir, user)?)?,
+            None => find_only_file(&user_dir(dir, user)?)?,
         };
         read(&path)
     }
@@ -134,8 +134,11 @@ impl Credentials {
     /// When a file operation fails.
     pub fn remove_all(dir: &Path, user: &str) -> Result<(), CredentialsError> {
         let user_dir = user_dir(dir, user)?;
-        let unfinished = names(&user_dir, NewDevice::name_in)?;
-        for name in unfinished.into_iter().chain(names(&user_dir, name_in)?) {
+        let unfinished = list_names(&user_dir, NewDevice::parse_file_name)?;
+        for name in unfinished
+            .into_iter()
+            .chain(list_names(&user_dir, parse_file_name)?)
+        {
             Self::remove(dir, user, &name)?;
         }
         Ok(())
@@ -145,8 +148,8 @@ impl Credentials {
     ///
     /// # Errors
     /// When the directory cannot be read.
-    pub fn devices(dir: &Path, user: &str) -> Result<Vec<String>, CredentialsError> {
-        names(&user_dir(dir, user)?, name_in)
+    pub fn list_devices(dir: &Path, user: &str) -> Result<Vec<String>, CredentialsError> {
+        list_names(&user_dir(dir, user)?, parse_file_name)
     }
 }
 
@@ -169,25 +172,25 @@ fn decode<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error>
 }
 
 fn user_dir(dir: &Path, user: &str) -> Result<PathBuf, CredentialsError> {
-    Ok(dir.join(checked(user)?))
+    Ok(dir.join(validate_name(user)?))
 }
 
 /// Accepts one plain path component that is not hidden.
-fn checked(name: &str) -> Result<&str, CredentialsError> {
+fn validate_name(name: &str) -> Result<&str, CredentialsError> {
     let mut components = Path::new(name).components();
-    let one = matches!(components.next(), Some(Component::Normal(_)));
-    let plain = name
+    let is_normal = matches!(components.next(), Some(Component::Normal(_)));
+    let has_valid_chars = name
         .chars()
         .all(|c| c.is_alphanumeric() || "._-+ ".contains(c));
-    if one && components.next().is_none() && plain && !name.starts_with('.') {
+    if is_normal && components.next().is_none() && has_valid_chars && !name.starts_with('.') {
         Ok(name)
     } else {
-        Err(CredentialsError::Name(name.to_owned()))
+        Err(CredentialsError::InvalidName(name.to_owned()))
     }
 }
 
-fn only_file(dir: &Path) -> Result<PathBuf, CredentialsError> {
-    let names = names(dir, name_in)?;
+fn find_only_file(dir: &Path) -> Result<PathBuf, CredentialsError> {
+    let names = list_names(dir, parse_file_name)?;
     match names.as_slice() {
         [] => Err(CredentialsError::NotFound(dir.to_owned())),
         [name] => Ok(dir.join(format!("{name}.json"))),
@@ -199,13 +202,13 @@ fn only_file(dir: &Path) -> Result<PathBuf, CredentialsError> {
 }
 
 /// The device's name, from the name of its credentials file.
-fn name_in(file: &str) -> Option<&str> {
+fn parse_file_name(file: &str) -> Option<&str> {
     file.strip_suffix(".json")
 }
 
-fn names(
+fn list_names(
     dir: &Path,
-    name_in: impl Fn(&str) -> Option<&str>,
+    parse_name: impl Fn(&str) -> Option<&str>,
 ) -> Result<Vec<String>, CredentialsError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -214,7 +217,7 @@ fn names(
     let mut names = Vec::new();
     for entry in entries {
         let name = entry.map_err(file_error(dir))?.file_name();
-        if let Some(name) = name.to_str().and_then(&name_in) {
+        if let Some(name) = name.to_str().and_then(&parse_name) {
             names.push(name.to_owned());
         }
     }
@@ -234,17 +237,17 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<T, CredentialsError> {
 }
 
 /// Creates a directory that only its owner may use. The directory and the parents created with it are durable.
-fn make_dir(dir: &Path) -> Result<(), CredentialsError> {
-    let above = dir.ancestors().filter(|path| !path.as_os_str().is_empty());
-    let missing: Vec<&Path> = above.take_while(|path| !path.exists()).collect();
+fn create_private_dir(dir: &Path) -> Result<(), CredentialsError> {
+    let ancestors = dir.ancestors().filter(|path| !path.as_os_str().is_empty());
+    let missing: Vec<&Path> = ancestors.take_while(|path| !path.exists()).collect();
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(dir)
         .map_err(file_error(dir))?;
-    for made in missing {
-        let above = made.parent().filter(|path| !path.as_os_str().is_empty());
-        sync_dir(above.unwrap_or(Path::new(".")))?;
+    for created in missing {
+        let ancestors = created.parent().filter(|path| !path.as_os_str().is_empty());
+        sync_dir(ancestors.unwrap_or(Path::new(".")))?;
     }
     Ok(())
 }
@@ -252,18 +255,18 @@ fn make_dir(dir: &Path) -> Result<(), CredentialsError> {
 /// Writes a file durably and atomically, readable by its owner only. Never replaces an existing file.
 fn write_new(path: &Path, content: &impl Serialize) -> Result<(), CredentialsError> {
     let parent = path.parent().unwrap_or(Path::new("."));
-    let draft = parent.join(format!(".{:016x}.draft", rand::rng().random::<u64>()));
-    let written = write_draft(&draft, content)
-        .and_then(|()| link(&draft, path))
+    let temp_path = parent.join(format!(".{:016x}.draft", rand::rng().random::<u64>()));
+    let result = write_temp_file(&temp_path, content)
+        .and_then(|()| link_new(&temp_path, path))
         .and_then(|()| sync_dir(parent));
     // The draft is either linked under its final name or useless.
-    let _ = fs::remove_file(&draft);
-    written
+    let _ = fs::remove_file(&temp_path);
+    result
 }
 
-fn write_draft(draft: &Path, content: &impl Serialize) -> Result<(), CredentialsError> {
+fn write_temp_file(temp_path: &Path, content: &impl Serialize) -> Result<(), CredentialsError> {
     let text = serde_json::to_vec_pretty(content).map_err(|source| CredentialsError::Format {
-        path: draft.to_owned(),
+        path: temp_path.to_owned(),
         source,
     })?;
     let write = || -> io::Result<()> {
@@ -271,12 +274,12 @@ fn write_draft(draft: &Path, content: &impl Serialize) -> Result<(), Credentials
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(draft)?;
+            .open(temp_path)?;
         file.write_all(&text)?;
         file.write_all(b"\n")?;
         file.sync_all()
     };
-    write().map_err(file_error(draft))
+    write().map_err(file_error(temp_path))
 }
 
 fn remove_file(path: &Path) -> Result<(), CredentialsError> {
@@ -287,9 +290,9 @@ fn remove_file(path: &Path) -> Result<(), CredentialsError> {
 }
 
 /// Like a rename, but never replaces a file.
-fn link(draft: &Path, path: &Path) -> Result<(), CredentialsError> {
-    fs::hard_link(draft, path).map_err(|source| match source.kind() {
-        io::ErrorKind::AlreadyExists => CredentialsError::Exists(path.to_owned()),
+fn link_new(temp_path: &Path, path: &Path) -> Result<(), CredentialsError> {
+    fs::hard_link(temp_path, path).map_err(|source| match source.kind() {
+        io::ErrorKind::AlreadyExists => CredentialsError::AlreadyExists(path.to_owned()),
         _ => file_error(path)(source),
     })
 }
@@ -302,7 +305,7 @@ fn sync_dir(dir: &Path) -> Result<(), CredentialsError> {
 
 fn file_error(path: &Path) -> impl FnOnce(io::Error) -> CredentialsError {
     let path = path.to_owned();
-    move |source| CredentialsError::File { path, source }
+    move |source| CredentialsError::Io { path, source }
 }
 
 #[cfg(test)]
@@ -317,12 +320,12 @@ mod tests {
             user: "+4915112345678".to_owned(),
             device: 3,
             device_name: device_name.to_owned(),
-            key: Credentials::draw_key(),
+            key: Credentials::generate_key(),
         }
     }
 
     #[test]
-    fn saved_for_the_owner_alone_and_read_back() {
+    fn saves_with_owner_only_permissions_and_loads() {
         let dir = tempfile::tempdir().unwrap();
         let phone = credentials("phone");
         let path = phone.save(dir.path()).unwrap();
@@ -338,28 +341,28 @@ mod tests {
     }
 
     #[test]
-    fn never_replaces_and_never_guesses() {
+    fn rejects_overwrite_and_ambiguous_device() {
         let dir = tempfile::tempdir().unwrap();
         let phone = credentials("phone");
         phone.save(dir.path()).unwrap();
-        let again = credentials("phone").save(dir.path());
+        let duplicate = credentials("phone").save(dir.path());
         assert!(
-            matches!(again, Err(CredentialsError::Exists(_))),
-            "{again:?}"
+            matches!(duplicate, Err(CredentialsError::AlreadyExists(_))),
+            "{duplicate:?}"
         );
         credentials("laptop").save(dir.path()).unwrap();
-        let which = Credentials::load(dir.path(), &phone.user, None);
+        let ambiguous = Credentials::load(dir.path(), &phone.user, None);
         assert!(
-            matches!(&which, Err(CredentialsError::Ambiguous { names, .. }) if names == "laptop, phone")
+            matches!(&ambiguous, Err(CredentialsError::Ambiguous { names, .. }) if names == "laptop, phone")
         );
         let named = Credentials::load(dir.path(), &phone.user, Some("phone")).unwrap();
         assert_eq!(named, phone);
-        let none = Credentials::load(dir.path(), "bob", None);
-        assert!(matches!(none, Err(CredentialsError::NotFound(_))));
+        let missing = Credentials::load(dir.path(), "bob", None);
+        assert!(matches!(missing, Err(CredentialsError::NotFound(_))));
     }
 
     #[test]
-    fn names_stay_inside_the_directory() {
+    fn rejects_names_that_escape_directory() {
         for bad in ["", ".", "..", "a/b", "/etc", ".hidden", "a\0"] {
             assert!(
                 Credentials::path(Path::new("d"), bad, "x").is_err(),
@@ -373,12 +376,12 @@ mod tests {
     }
 
     #[test]
-    fn the_key_is_not_printed() {
+    fn debug_output_omits_key_and_user() {
         let phone = credentials("phone");
-        let printed = format!("{phone:?}");
+        let formatted = format!("{phone:?}");
         assert!(
-            !printed.contains("key") && !printed.contains("4915"),
-            "{printed}"
+            !formatted.contains("key") && !formatted.contains("4915"),
+            "{formatted}"
         );
     }
 }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Credentials, CredentialsError, checked, decode, encode, make_dir, read, remove_file, user_dir,
-    write_new,
+    Credentials, CredentialsError, create_private_dir, decode, encode, read, remove_file, user_dir,
+    validate_name, write_new,
 };
 
 /// Call [`begin`](Self::begin), have the server add the [`key`](Self::key), then call [`finish`](Self::finish). A
@@ -45,18 +45,18 @@ impl NewDevice {
     /// [`CredentialsError::Exists`] when the device already has credentials; otherwise when a file operation fails.
     pub fn begin(dir: &Path, user: &str, device_name: &str) -> Result<Self, CredentialsError> {
         let path = Self::path(dir, user, device_name)?;
-        let finished = Credentials::path(dir, user, device_name)?;
-        if finished.exists() {
+        let credentials_path = Credentials::path(dir, user, device_name)?;
+        if credentials_path.exists() {
             remove_file(&path)?;
-            return Err(CredentialsError::Exists(finished));
+            return Err(CredentialsError::AlreadyExists(credentials_path));
         }
-        make_dir(&user_dir(dir, user)?)?;
-        let drawn = Secret {
-            key: Credentials::draw_key(),
+        create_private_dir(&user_dir(dir, user)?)?;
+        let generated = Secret {
+            key: Credentials::generate_key(),
         };
-        let secret = match write_new(&path, &drawn) {
-            Ok(()) => drawn,
-            Err(CredentialsError::Exists(path)) => read(&path)?,
+        let secret = match write_new(&path, &generated) {
+            Ok(()) => generated,
+            Err(CredentialsError::AlreadyExists(path)) => read(&path)?,
             Err(error) => return Err(error),
         };
         Ok(Self {
@@ -95,7 +95,7 @@ impl NewDevice {
         let (user, name) = (&credentials.user, &credentials.device_name);
         let path = match credentials.save(&self.dir) {
             // The same command ran twice at the same time.
-            Err(CredentialsError::Exists(path)) if is_of(&path, &credentials) => path,
+            Err(CredentialsError::AlreadyExists(path)) if file_matches(&path, &credentials) => path,
             saved => saved?,
         };
         remove_file(&Self::path(&self.dir, user, name)?)?;
@@ -107,18 +107,20 @@ impl NewDevice {
         user: &str,
         device_name: &str,
     ) -> Result<PathBuf, CredentialsError> {
-        Ok(user_dir(dir, user)?.join(format!(".{}.adding", checked(device_name)?)))
+        Ok(user_dir(dir, user)?.join(format!(".{}.adding", validate_name(device_name)?)))
     }
 
     /// The device's name, from the name of its `.adding` file.
-    pub(super) fn name_in(file: &str) -> Option<&str> {
+    pub(super) fn parse_file_name(file: &str) -> Option<&str> {
         file.strip_prefix('.')?.strip_suffix(".adding")
     }
 }
 
-fn is_of(path: &Path, credentials: &Credentials) -> bool {
-    let known: Result<Credentials, _> = read(path);
-    known.is_ok_and(|known| known.device == credentials.device && known.key == credentials.key)
+fn file_matches(path: &Path, credentials: &Credentials) -> bool {
+    let existing: Result<Credentials, _> = read(path);
+    existing.is_ok_and(|existing| {
+        existing.device == credentials.device && existing.key == credentials.key
+    })
 }
 
 #[cfg(test)]
@@ -143,18 +145,18 @@ mod tests {
 
     /// After a crash the drawn key is found again, until the credentials are written. Then the `.adding` file is removed.
     #[test]
-    fn an_interrupted_registration_continues_with_the_same_key() {
+    fn interrupted_registration_resumes_with_same_key() {
         let dir = tempfile::tempdir().unwrap();
         let dir = &dir.path().join("not/yet/there");
         let key = begin(dir).key();
         let file = dir.join(USER).join(".phone.adding");
         let mode = fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        assert!(Credentials::devices(dir, USER).unwrap().is_empty());
+        assert!(Credentials::list_devices(dir, USER).unwrap().is_empty());
 
-        let again = begin(dir);
-        assert_eq!(again.key(), key);
-        let (credentials, path) = again.finish(3).unwrap();
+        let retry = begin(dir);
+        assert_eq!(retry.key(), key);
+        let (credentials, path) = retry.finish(3).unwrap();
         assert_eq!((&credentials.key, credentials.device), (&key, 3));
         assert_eq!(
             Credentials::load(dir, USER, None).unwrap(),
@@ -167,39 +169,44 @@ mod tests {
 
     /// After a crash between the last two steps the credentials exist, and the `.adding` file is removed.
     #[test]
-    fn a_finished_registration_does_not_begin_again() {
+    fn finished_registration_cannot_restart() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
-        let (first, twin) = (begin(dir), begin(dir));
+        let (first, concurrent) = (begin(dir), begin(dir));
         let (credentials, _) = first.finish(3).unwrap();
         write_new(
             &NewDevice::path(dir, USER, "phone").unwrap(),
-            &Secret { key: twin.key() },
+            &Secret {
+                key: concurrent.key(),
+            },
         )
         .unwrap();
-        let again = NewDevice::begin(dir, USER, "phone");
+        let retry = NewDevice::begin(dir, USER, "phone");
         assert!(
-            matches!(again, Err(CredentialsError::Exists(_))),
-            "{again:?}"
+            matches!(retry, Err(CredentialsError::AlreadyExists(_))),
+            "{retry:?}"
         );
         assert_eq!(files(dir), ["phone.json"]);
         // The same command at the same time succeeds, too; another device of that name does not.
-        let (same, _) = twin.finish(3).unwrap();
+        let (same, _) = concurrent.finish(3).unwrap();
         assert_eq!(same, credentials);
         let other = NewDevice {
             dir: dir.to_owned(),
             user: USER.to_owned(),
             device_name: "phone".to_owned(),
             secret: Secret {
-                key: Credentials::draw_key(),
+                key: Credentials::generate_key(),
             },
         };
-        assert!(matches!(other.finish(4), Err(CredentialsError::Exists(_))));
+        assert!(matches!(
+            other.finish(4),
+            Err(CredentialsError::AlreadyExists(_))
+        ));
     }
 
     /// A device that was removed must not come back with its old key.
     #[test]
-    fn removing_forgets_what_was_begun() {
+    fn remove_discards_pending_key() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let first = begin(dir).key();

@@ -8,7 +8,7 @@ use roost_api::v1::{self, Code, Status, client_frame, server_frame};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 
-use super::server::{Server, Session, error, place, soon};
+use super::server::{MockServer, MockSession, error, wire_cursor, with_timeout};
 use crate::{AttachOptions, Client, Incoming, SendOptions};
 
 /// How far a sending time may be ahead of the server's clock.
@@ -16,12 +16,12 @@ const AHEAD_MAX_MS: u64 = 300_000;
 
 #[derive(Deserialize)]
 struct Table {
-    situations: Vec<Situation>,
+    situations: Vec<Scenario>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
-struct Situation {
+struct Scenario {
     name: String,
     steps: Vec<String>,
     sent: String,
@@ -31,44 +31,44 @@ struct Situation {
 
 /// The model server, and what the client has told its caller.
 struct Model {
-    server: Server,
+    server: MockServer,
     client: Arc<Client>,
-    session: Option<Session>,
+    session: Option<MockSession>,
     time_ms: u64,
     revision: u64,
     acknowledged: u64,
     /// The last attempt of each message, by its name.
-    heard: HashMap<String, v1::Send>,
+    last_sends: HashMap<String, v1::Send>,
     /// The last position that each chain has taken.
-    chains: HashMap<u64, u64>,
+    producer_positions: HashMap<u64, u64>,
     /// By id.
-    untold: HashMap<String, Status>,
+    unreported_statuses: HashMap<String, Status>,
     /// What each message is to become, and the tasks that wait for it.
-    wanted: Vec<String>,
+    expected: Vec<String>,
     sent: Vec<JoinHandle<String>>,
     received: Vec<String>,
     has_gap: bool,
 }
 
 #[tokio::test]
-async fn the_client_passes_each_situation() {
+async fn passes_all_conformance_scenarios() {
     let table = include_str!("../../../proto/conformance.json");
     let table: Table = serde_json::from_str(table).expect("a table");
-    for situation in table.situations {
-        println!("{}", situation.name);
-        let mut model = Model::start(&situation).await;
-        for step in &situation.steps {
-            model.step(&step.split(' ').collect::<Vec<_>>()).await;
+    for scenario in table.situations {
+        println!("{}", scenario.name);
+        let mut model = Model::start(&scenario).await;
+        for step in &scenario.steps {
+            model.run_step(&step.split(' ').collect::<Vec<_>>()).await;
         }
-        assert_eq!(model.outcomes().await.join(" "), situation.sent);
-        assert_eq!(model.received.join(" "), situation.received);
-        assert_eq!(model.has_gap, situation.has_gap);
+        assert_eq!(model.outcomes().await.join(" "), scenario.sent);
+        assert_eq!(model.received.join(" "), scenario.received);
+        assert_eq!(model.has_gap, scenario.has_gap);
     }
 }
 
 impl Model {
-    async fn start(situation: &Situation) -> Self {
-        let server = Server::start().await;
+    async fn start(scenario: &Scenario) -> Self {
+        let server = MockServer::start().await;
         let options = server.options().attach(AttachOptions::default()).watch();
         let mut model = Self {
             server,
@@ -77,10 +77,10 @@ impl Model {
             time_ms: 9_000_000,
             revision: 0,
             acknowledged: 0,
-            heard: HashMap::new(),
-            chains: HashMap::new(),
-            untold: HashMap::new(),
-            wanted: situation.sent.split(' ').map(str::to_owned).collect(),
+            last_sends: HashMap::new(),
+            producer_positions: HashMap::new(),
+            unreported_statuses: HashMap::new(),
+            expected: scenario.sent.split(' ').map(str::to_owned).collect(),
             sent: Vec::new(),
             received: Vec::new(),
             has_gap: false,
@@ -89,30 +89,39 @@ impl Model {
         model
     }
 
-    async fn step(&mut self, words: &[&str]) {
-        match *words {
-            ["write", ref names @ ..] => self.write(names).await,
-            ["hear", ref names @ ..] => self.hear(names).await,
-            ["answer", name, is, seq] => {
-                let send = self.heard[name].clone();
-                self.chains.insert(send.producer_id, send.position);
-                self.session().answer(&send, status(is), number(seq)).await;
+    async fn run_step(&mut self, args: &[&str]) {
+        match *args {
+            ["write", ref names @ ..] => self.send_messages(names).await,
+            ["hear", ref names @ ..] => self.expect_sends(names).await,
+            ["answer", name, status_name, seq] => {
+                let send = self.last_sends[name].clone();
+                self.producer_positions
+                    .insert(send.producer_id, send.position);
+                self.session()
+                    .respond(&send, parse_status(status_name), parse_number(seq))
+                    .await;
             }
-            ["reject", name, why] => self.reject(name, code(why)).await,
+            ["reject", name, code_name] => self.reject(name, parse_code(code_name)).await,
             ["cut"] => self.session = None,
-            ["goodbye", why] => {
+            ["goodbye", code_name] => {
                 let session = self.session.take().expect("a session");
-                session.goodbye(code(why), &[]).await;
+                session.goodbye(parse_code(code_name), &[]).await;
             }
-            ["welcome", ref time @ ..] => self.welcome(time.first().copied().map(number)).await,
-            ["entries", ref parts @ ..] => self.session().say(entries(parts)).await,
-            ["acknowledged", seq] => self.acknowledge(number(seq)).await,
-            ["receipt", is, ref parts @ ..] => self.receipts(Some(receipt(is, parts))).await,
-            ["untold", name, is] => {
-                self.untold.insert(self.heard[name].id.clone(), status(is));
+            ["welcome", ref time @ ..] => {
+                self.welcome(time.first().copied().map(parse_number)).await
             }
-            ["missed"] => self.receipts(None).await,
-            _ => panic!("an unknown step: {words:?}"),
+            ["entries", ref parts @ ..] => self.session().send_frame(parse_entries(parts)).await,
+            ["acknowledged", seq] => self.acknowledge(parse_number(seq)).await,
+            ["receipt", status_name, ref parts @ ..] => {
+                self.send_receipts(Some(parse_receipt(status_name, parts)))
+                    .await
+            }
+            ["untold", name, status_name] => {
+                self.unreported_statuses
+                    .insert(self.last_sends[name].id.clone(), parse_status(status_name));
+            }
+            ["missed"] => self.send_receipts(None).await,
+            _ => panic!("an unknown step: {args:?}"),
         }
     }
 
@@ -121,22 +130,24 @@ impl Model {
         let session = self.server.accept().await;
         let welcome = v1::Welcome {
             server_time_ms: self.time_ms,
-            cursor: Some(place(0)),
+            cursor: Some(wire_cursor(0)),
             in_flight_max: 100,
             body_bytes_max: 10,
             ..v1::Welcome::default()
         };
-        session.say(server_frame::Frame::Welcome(welcome)).await;
-        session.watching().await;
+        session
+            .send_frame(server_frame::Frame::Welcome(welcome))
+            .await;
+        session.send_watching().await;
         self.session = Some(session);
     }
 
-    async fn write(&mut self, names: &[&str]) {
+    async fn send_messages(&mut self, names: &[&str]) {
         for name in names {
             let client = Arc::clone(&self.client);
             let send = client.send("bob", (*name).to_owned(), SendOptions::default());
-            let handle = soon(send).await.expect("taken");
-            let wanted = match &self.wanted[self.sent.len()][..] {
+            let handle = with_timeout(send).await.expect("taken");
+            let target = match &self.expected[self.sent.len()][..] {
                 "READ" | "EXPIRED" => Status::Read,
                 "DELIVERED" => Status::Delivered,
                 _ => Status::Accepted,
@@ -144,7 +155,7 @@ impl Model {
             self.sent.push(tokio::spawn(async move {
                 let response = handle.await.expect("an answer");
                 let response = client
-                    .wait_status(&response, wanted)
+                    .wait_status(&response, target)
                     .await
                     .expect("settled");
                 let rejection = response.error.map(|rejection| rejection.code.as_str_name());
@@ -154,41 +165,45 @@ impl Model {
         }
     }
 
-    async fn hear(&mut self, names: &[&str]) {
-        for (ahead, name) in (1..).zip(names) {
+    async fn expect_sends(&mut self, names: &[&str]) {
+        for (offset, name) in (1..).zip(names) {
             let send = loop {
-                if let Some(send) = self.serve().await {
+                if let Some(send) = self.serve_frame().await {
                     break send;
                 }
             };
             assert_eq!(send.body, name.as_bytes());
-            assert_eq!(send.position, self.taken(&send) + ahead);
+            assert_eq!(send.position, self.last_position(&send) + offset);
             let latest_ms = self.time_ms + AHEAD_MAX_MS;
             assert!(send.sent_at_ms <= latest_ms);
-            if let Some(before) = self.heard.insert((*name).to_owned(), send.clone()) {
-                assert_eq!(send.id, before.id);
-                assert!(send.sent_at_ms == before.sent_at_ms || before.sent_at_ms > latest_ms);
+            if let Some(previous) = self.last_sends.insert((*name).to_owned(), send.clone()) {
+                assert_eq!(send.id, previous.id);
+                assert!(send.sent_at_ms == previous.sent_at_ms || previous.sent_at_ms > latest_ms);
             }
         }
     }
 
     async fn reject(&mut self, name: &str, code: Code) {
-        let send = self.heard[name].clone();
+        let send = self.last_sends[name].clone();
         let rejection = v1::Error {
-            expected_position: u64::from(code == Code::PositionGap) * (self.taken(&send) + 1),
+            expected_position: u64::from(code == Code::PositionGap)
+                * (self.last_position(&send) + 1),
             ..error(code)
         };
         if code == Code::UnknownProducer {
-            self.chains.remove(&send.producer_id);
+            self.producer_positions.remove(&send.producer_id);
         } else if !rejection.retryable && code != Code::Invalid {
-            self.chains.insert(send.producer_id, send.position);
+            self.producer_positions
+                .insert(send.producer_id, send.position);
         }
         self.session().reject(&send, rejection).await;
     }
 
     async fn acknowledge(&mut self, seq: u64) {
         loop {
-            let incoming = soon(self.client.entries().next()).await.expect("an entry");
+            let incoming = with_timeout(self.client.entries().next())
+                .await
+                .expect("an entry");
             match &incoming {
                 Incoming::Delivery(delivery) => self.received.push(delivery.seq.to_string()),
                 Incoming::Skipped { own: true, .. } => {}
@@ -200,12 +215,12 @@ impl Model {
             }
         }
         while self.acknowledged < seq {
-            assert_eq!(self.serve().await, None);
+            assert_eq!(self.serve_frame().await, None);
         }
     }
 
     /// Without a receipt, the frame says that receipts are missing.
-    async fn receipts(&mut self, receipt: Option<v1::Receipt>) {
+    async fn send_receipts(&mut self, receipt: Option<v1::Receipt>) {
         self.revision += 1;
         let revision = self.revision;
         let frame = v1::Receipts {
@@ -216,7 +231,7 @@ impl Model {
             })),
         };
         self.session()
-            .say(server_frame::Frame::Receipts(frame))
+            .send_frame(server_frame::Frame::Receipts(frame))
             .await;
     }
 
@@ -226,90 +241,95 @@ impl Model {
         loop {
             tokio::select! {
                 sent = &mut sent => return sent.expect("no panic"),
-                send = self.serve() => assert_eq!(send, None),
+                send = self.serve_frame() => assert_eq!(send, None),
             }
         }
     }
 
     /// Reads one frame. Acknowledgements and questions are answered, and a message is returned.
-    async fn serve(&mut self) -> Option<v1::Send> {
-        match self.session().hear().await {
+    async fn serve_frame(&mut self) -> Option<v1::Send> {
+        match self.session().recv_frame().await {
             client_frame::Frame::Send(send) => {
-                let Some(place) = send.status_of else {
+                let Some(message_ref) = send.status_of else {
                     return Some(send);
                 };
-                let is = *self.untold.get(&send.id).unwrap_or(&Status::Accepted);
-                self.session().answer(&send, is, place.seq).await;
+                let status_name = *self
+                    .unreported_statuses
+                    .get(&send.id)
+                    .unwrap_or(&Status::Accepted);
+                self.session()
+                    .respond(&send, status_name, message_ref.seq)
+                    .await;
             }
             client_frame::Frame::Ack(v1::Ack { cursor }) => {
                 self.acknowledged = cursor.expect("a cursor").seq;
                 let error = None;
                 let response = server_frame::Frame::Ack(v1::AckResponse { cursor, error });
-                self.session().say(response).await;
+                self.session().send_frame(response).await;
             }
             other => panic!("unexpected {other:?}"),
         }
         None
     }
 
-    fn taken(&self, send: &v1::Send) -> u64 {
-        *self.chains.get(&send.producer_id).unwrap_or(&0)
+    fn last_position(&self, send: &v1::Send) -> u64 {
+        *self.producer_positions.get(&send.producer_id).unwrap_or(&0)
     }
 
-    fn session(&mut self) -> &mut Session {
+    fn session(&mut self) -> &mut MockSession {
         self.session.as_mut().expect("a session")
     }
 }
 
-fn entries(parts: &[&str]) -> server_frame::Frame {
+fn parse_entries(parts: &[&str]) -> server_frame::Frame {
     let entry = |seq| v1::Entry {
         seq,
         envelope: Some(v1::Envelope::default()),
     };
-    let own = ranges(parts, "own:");
-    let mut skipped = [ranges(parts, "skipped:"), own.clone()].concat();
+    let own = parse_ranges(parts, "own:");
+    let mut skipped = [parse_ranges(parts, "skipped:"), own.clone()].concat();
     skipped.sort_by_key(|range| range.first);
     server_frame::Frame::Entries(v1::Entries {
         incarnation: 1,
-        entries: seqs(parts).map(entry).collect(),
+        entries: parse_seqs(parts).map(entry).collect(),
         skipped,
         own,
     })
 }
 
-fn receipt(is: &str, parts: &[&str]) -> v1::Receipt {
+fn parse_receipt(status_name: &str, parts: &[&str]) -> v1::Receipt {
     v1::Receipt {
         revision: 0,
         peer: "bob".to_owned(),
-        status: status(is).into(),
+        status: parse_status(status_name).into(),
         incarnation: 1,
-        up_to_seq: seqs(parts).next().unwrap_or(0),
-        ranges: ranges(parts, "exactly:"),
-        lost: ranges(parts, "lost:"),
+        up_to_seq: parse_seqs(parts).next().unwrap_or(0),
+        ranges: parse_ranges(parts, "exactly:"),
+        lost: parse_ranges(parts, "lost:"),
     }
 }
 
-fn seqs(parts: &[&str]) -> impl Iterator<Item = u64> {
+fn parse_seqs(parts: &[&str]) -> impl Iterator<Item = u64> {
     parts.iter().filter_map(|part| part.parse().ok())
 }
 
-fn ranges(parts: &[&str], prefix: &str) -> Vec<v1::Range> {
+fn parse_ranges(parts: &[&str], prefix: &str) -> Vec<v1::Range> {
     let range = |part: &&str| {
         let (first, last) = part.strip_prefix(prefix)?.split_once('-')?;
-        let (first, last) = (number(first), number(last));
+        let (first, last) = (parse_number(first), parse_number(last));
         Some(v1::Range { first, last })
     };
     parts.iter().filter_map(range).collect()
 }
 
-fn number(word: &str) -> u64 {
-    word.parse().expect("a number")
+fn parse_number(text: &str) -> u64 {
+    text.parse().expect("a number")
 }
 
-fn status(word: &str) -> Status {
-    Status::from_str_name(&format!("STATUS_{word}")).expect("a status")
+fn parse_status(text: &str) -> Status {
+    Status::from_str_name(&format!("STATUS_{text}")).expect("a status")
 }
 
-fn code(word: &str) -> Code {
-    Code::from_str_name(word).expect("a code")
+fn parse_code(text: &str) -> Code {
+    Code::from_str_name(text).expect("a code")
 }

@@ -5,35 +5,35 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use roost_api::v1::{self, Code, client_frame, server_frame};
 
-use super::server::{Server, Session, error, place, soon};
+use super::server::{MockServer, MockSession, error, wire_cursor, with_timeout};
 use crate::{AttachOptions, Client, Cursor, Error, Event, Incoming};
 
-fn attached(server: &Server) -> Client {
+fn attached_client(server: &MockServer) -> Client {
     let options = server.options().attach(AttachOptions::default());
     Client::connect(options).expect("sound options")
 }
 
 fn cursor(seq: u64) -> Cursor {
-    place(seq).into()
+    wire_cursor(seq).into()
 }
 
-async fn take(client: &Client, count: usize) -> Vec<u64> {
+async fn recv_seqs(client: &Client, count: usize) -> Vec<u64> {
     let entries = client.entries().take(count);
-    let entries: Vec<Incoming> = soon(entries.collect()).await;
+    let entries: Vec<Incoming> = with_timeout(entries.collect()).await;
     entries.iter().map(|entry| entry.cursor().seq).collect()
 }
 
-async fn hear_ack(session: &mut Session) -> u64 {
-    match session.hear().await {
+async fn recv_ack(session: &mut MockSession) -> u64 {
+    match session.recv_frame().await {
         client_frame::Frame::Ack(ack) => ack.cursor.expect("a cursor").seq,
         other => panic!("expected an ack, not {other:?}"),
     }
 }
 
-async fn commit(session: &Session, seq: u64) {
+async fn commit(session: &MockSession, seq: u64) {
     session
-        .say(server_frame::Frame::Ack(v1::AckResponse {
-            cursor: Some(place(seq)),
+        .send_frame(server_frame::Frame::Ack(v1::AckResponse {
+            cursor: Some(wire_cursor(seq)),
             error: None,
         }))
         .await;
@@ -41,162 +41,162 @@ async fn commit(session: &Session, seq: u64) {
 
 /// After a reconnect the server delivers unacknowledged entries again. The caller sees each entry once.
 #[tokio::test]
-async fn entries_that_come_again_are_dropped() {
-    let mut server = Server::start().await;
-    let client = attached(&server);
+async fn drops_redelivered_entries() {
+    let mut server = MockServer::start().await;
+    let client = attached_client(&server);
     let mut session = server.welcome().await;
     assert_eq!(session.hello.attach.clone().expect("attached").cursor, None);
-    session.entries([1, 2, 3]).await;
-    assert_eq!(take(&client, 3).await, [1, 2, 3]);
+    session.send_entries([1, 2, 3]).await;
+    assert_eq!(recv_seqs(&client, 3).await, [1, 2, 3]);
     client.ack(cursor(1));
-    assert_eq!(hear_ack(&mut session).await, 1);
+    assert_eq!(recv_ack(&mut session).await, 1);
     drop(session);
 
     let session = server.accept().await;
     let attach = session.hello.attach.clone().expect("attached");
     assert_eq!(
         attach.cursor,
-        Some(place(1)),
+        Some(wire_cursor(1)),
         "what the caller has said is safe"
     );
     session.welcome(100, 1).await;
-    session.entries([2, 3, 4]).await;
-    session.entries([4, 5]).await;
-    assert_eq!(take(&client, 2).await, [4, 5]);
+    session.send_entries([2, 3, 4]).await;
+    session.send_entries([4, 5]).await;
+    assert_eq!(recv_seqs(&client, 2).await, [4, 5]);
 }
 
 /// A session rejects an acknowledgement of entries that only an earlier session delivered. A client that acknowledged
 /// right after a reconnect got a permanent rejection. Found by kills under load.
 #[tokio::test]
-async fn entries_of_an_earlier_session_are_acknowledged_after_they_are_delivered_again() {
-    let mut server = Server::start().await;
-    let client = attached(&server);
+async fn acks_entries_of_earlier_session_only_after_redelivery() {
+    let mut server = MockServer::start().await;
+    let client = attached_client(&server);
     let session = server.welcome().await;
-    session.entries([1, 2, 3]).await;
-    assert_eq!(take(&client, 3).await, [1, 2, 3]);
+    session.send_entries([1, 2, 3]).await;
+    assert_eq!(recv_seqs(&client, 3).await, [1, 2, 3]);
     drop(session);
 
     let mut session = server.welcome().await;
     client.ack(cursor(3));
-    session.hear_nothing_for(Duration::from_millis(60)).await;
+    session.assert_silent_for(Duration::from_millis(60)).await;
     for seqs in [&[1, 2][..], &[3]] {
-        session.entries(seqs.iter().copied()).await;
+        session.send_entries(seqs.iter().copied()).await;
         let last = seqs[seqs.len() - 1];
-        assert_eq!(hear_ack(&mut session).await, last);
+        assert_eq!(recv_ack(&mut session).await, last);
         commit(&session, last).await;
     }
-    assert_eq!(soon(client.acked(cursor(3))).await, Ok(cursor(3)));
+    assert_eq!(with_timeout(client.acked(cursor(3))).await, Ok(cursor(3)));
 }
 
 /// One acknowledgement is in flight at a time, then the newest follows. Closing waits until it is committed.
 #[tokio::test]
-async fn closing_flushes_acknowledgements() {
-    let mut server = Server::start().await;
-    let client = attached(&server);
+async fn close_flushes_acks() {
+    let mut server = MockServer::start().await;
+    let client = attached_client(&server);
     let mut session = server.welcome().await;
-    session.entries(1..=5).await;
-    assert_eq!(take(&client, 5).await.len(), 5);
+    session.send_entries(1..=5).await;
+    assert_eq!(recv_seqs(&client, 5).await.len(), 5);
     client.ack(cursor(1));
-    assert_eq!(hear_ack(&mut session).await, 1);
+    assert_eq!(recv_ack(&mut session).await, 1);
     for seq in 2..=5 {
         client.ack(cursor(seq));
     }
     let closing = tokio::spawn(client.close());
-    session.hear_nothing_for(Duration::from_millis(60)).await;
+    session.assert_silent_for(Duration::from_millis(60)).await;
     commit(&session, 1).await;
-    assert_eq!(hear_ack(&mut session).await, 5);
+    assert_eq!(recv_ack(&mut session).await, 5);
     assert!(!closing.is_finished());
     commit(&session, 5).await;
-    soon(closing).await.expect("closed");
+    with_timeout(closing).await.expect("closed");
 }
 
 /// The cursor in an answer lies behind expired entries, so it can be ahead of the cursor in the request. The server frees window
 /// room only for what the client acknowledges. A client that did not acknowledge what was committed already never had room again.
 #[tokio::test]
-async fn a_cursor_that_is_committed_already_is_still_acknowledged() {
-    let mut server = Server::start().await;
-    let client = attached(&server);
+async fn acks_already_committed_cursor() {
+    let mut server = MockServer::start().await;
+    let client = attached_client(&server);
     let mut session = server.welcome().await;
-    session.entries([1, 2, 3]).await;
-    assert_eq!(take(&client, 3).await, [1, 2, 3]);
+    session.send_entries([1, 2, 3]).await;
+    assert_eq!(recv_seqs(&client, 3).await, [1, 2, 3]);
     client.ack(cursor(1));
-    assert_eq!(hear_ack(&mut session).await, 1);
+    assert_eq!(recv_ack(&mut session).await, 1);
     commit(&session, 3).await;
     client.ack(cursor(3));
-    assert_eq!(hear_ack(&mut session).await, 3);
+    assert_eq!(recv_ack(&mut session).await, 3);
 }
 
 /// A permanent rejection is reported once, not once for each part of the acknowledgement.
 #[tokio::test]
-async fn a_rejected_part_of_an_acknowledgement_ends_all_of_it() {
-    let mut server = Server::start().await;
-    let client = attached(&server);
+async fn rejected_partial_ack_fails_whole_ack() {
+    let mut server = MockServer::start().await;
+    let client = attached_client(&server);
     let session = server.welcome().await;
-    session.entries([1, 2, 3]).await;
-    assert_eq!(take(&client, 3).await, [1, 2, 3]);
+    session.send_entries([1, 2, 3]).await;
+    assert_eq!(recv_seqs(&client, 3).await, [1, 2, 3]);
     drop(session);
     let mut session = server.welcome().await;
     client.ack(cursor(3));
-    session.entries([1, 2]).await;
-    assert_eq!(hear_ack(&mut session).await, 2);
+    session.send_entries([1, 2]).await;
+    assert_eq!(recv_ack(&mut session).await, 2);
     session
-        .say(server_frame::Frame::Ack(v1::AckResponse {
-            cursor: Some(place(2)),
+        .send_frame(server_frame::Frame::Ack(v1::AckResponse {
+            cursor: Some(wire_cursor(2)),
             error: Some(error(Code::Unauthenticated)),
         }))
         .await;
-    let rejected = soon(client.acked(cursor(3))).await;
+    let rejected = with_timeout(client.acked(cursor(3))).await;
     assert!(matches!(rejected, Err(Error::Rejected(_))), "{rejected:?}");
-    session.hear_nothing_for(Duration::from_millis(60)).await;
+    session.assert_silent_for(Duration::from_millis(60)).await;
 }
 
 #[tokio::test]
-async fn a_rejected_acknowledgement_is_told_and_not_repeated() {
-    let mut server = Server::start().await;
-    let client = attached(&server);
+async fn rejected_ack_is_reported_and_not_retried() {
+    let mut server = MockServer::start().await;
+    let client = attached_client(&server);
     let mut events = client.events();
     let mut session = server.welcome().await;
     client.ack(cursor(9));
-    assert_eq!(hear_ack(&mut session).await, 9);
+    assert_eq!(recv_ack(&mut session).await, 9);
     session
-        .say(server_frame::Frame::Ack(v1::AckResponse {
+        .send_frame(server_frame::Frame::Ack(v1::AckResponse {
             // The cursor of the request. It must not count as committed.
-            cursor: Some(place(9)),
+            cursor: Some(wire_cursor(9)),
             error: Some(error(Code::BadCursor)),
         }))
         .await;
-    let rejected = soon(client.acked(cursor(9))).await;
+    let rejected = with_timeout(client.acked(cursor(9))).await;
     assert!(
         matches!(rejected, Err(Error::Rejected(rejection)) if rejection.code == Code::BadCursor)
     );
-    while let Some(event) = soon(events.next()).await {
+    while let Some(event) = with_timeout(events.next()).await {
         if matches!(event, Ok(Event::AckRejected(_))) {
             break;
         }
     }
-    session.hear_nothing_for(Duration::from_millis(60)).await;
+    session.assert_silent_for(Duration::from_millis(60)).await;
 }
 
 /// A read mark waits for the acknowledgement before it, and is retried after a retryable rejection.
 #[tokio::test]
-async fn a_read_mark_follows_its_acknowledgement() {
-    let mut server = Server::start().await;
-    let client = attached(&server);
+async fn read_mark_waits_for_ack() {
+    let mut server = MockServer::start().await;
+    let client = attached_client(&server);
     let mut session = server.welcome().await;
-    let marks = async { soon(client.mark_read("bob", cursor(2))).await };
+    let marks = async { with_timeout(client.mark_read("bob", cursor(2))).await };
     let serve = async {
-        session.hear_nothing_for(Duration::from_millis(60)).await;
+        session.assert_silent_for(Duration::from_millis(60)).await;
         client.ack(cursor(2));
-        assert_eq!(hear_ack(&mut session).await, 2);
+        assert_eq!(recv_ack(&mut session).await, 2);
         commit(&session, 2).await;
         for failure in [Some(error(Code::Overloaded)), None] {
-            let mark = session.hear().await;
+            let mark = session.recv_frame().await;
             let client_frame::Frame::Read(mark) = mark else {
                 panic!("expected a read mark, not {mark:?}");
             };
-            assert_eq!(mark.up_to, Some(place(2)));
+            assert_eq!(mark.up_to, Some(wire_cursor(2)));
             session
-                .say(server_frame::Frame::Read(v1::ReadResponse {
+                .send_frame(server_frame::Frame::Read(v1::ReadResponse {
                     from: mark.from,
                     up_to: mark.up_to,
                     error: failure,
@@ -211,8 +211,8 @@ async fn a_read_mark_follows_its_acknowledgement() {
 /// The client's cursor is of another incarnation, for example after a restore. The client continues at the server's
 /// cursor and reports an event.
 #[tokio::test]
-async fn a_rejected_cursor_is_given_up() {
-    let mut server = Server::start().await;
+async fn resets_rejected_cursor() {
+    let mut server = MockServer::start().await;
     let options = server.options().attach(AttachOptions {
         cursor: Some(cursor(70)),
         ..AttachOptions::default()
@@ -224,7 +224,10 @@ async fn a_rejected_cursor_is_given_up() {
     let session = server.accept().await;
     assert_eq!(session.hello.attach.clone().expect("attached").cursor, None);
     session.welcome(100, 2).await;
-    session.entries([3]).await;
-    assert_eq!(take(&client, 1).await, [3]);
-    assert_eq!(soon(events.next()).await, Some(Ok(Event::CursorReset)));
+    session.send_entries([3]).await;
+    assert_eq!(recv_seqs(&client, 1).await, [3]);
+    assert_eq!(
+        with_timeout(events.next()).await,
+        Some(Ok(Event::CursorReset))
+    );
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use roost_api::v1::{self, Status, server_frame};
 
-use super::server::{Server, Session, error, place, soon};
-use crate::{Answer, Client, Error, SendOptions};
+use super::server::{MockServer, MockSession, error, wire_cursor, with_timeout};
+use crate::{Client, Error, SendOptions, SendResult};
 
-async fn watching() -> (Server, Client, Session) {
-    let mut server = Server::start().await;
+async fn start_watching_client() -> (MockServer, Client, MockSession) {
+    let mut server = MockServer::start().await;
     let client = Client::connect(server.options().watch()).expect("sound options");
     let session = server.welcome().await;
     assert!(session.hello.watch && session.hello.attach.is_none());
@@ -16,33 +16,38 @@ async fn watching() -> (Server, Client, Session) {
 }
 
 /// Sends `id`; the server accepts it at `seq`.
-async fn sent(client: &Client, session: &mut Session, id: &str, seq: u64) -> (v1::Send, Answer) {
+async fn send_accepted(
+    client: &Client,
+    session: &mut MockSession,
+    id: &str,
+    seq: u64,
+) -> (v1::Send, SendResult) {
     let options = SendOptions::default().id(id);
     let handle = client.send("bob", "hello", options).await.expect("taken");
-    let send = session.hear_send().await;
+    let send = session.recv_send().await;
     session.accept(&send, seq).await;
-    (send, soon(handle).await.expect("accepted"))
+    (send, with_timeout(handle).await.expect("accepted"))
 }
 
 /// Receipts may have been missed before the watch began, so the client asks at once. Receipts settle the rest.
 #[tokio::test]
-async fn receipts_settle_what_is_open() {
-    let (_server, client, mut session) = watching().await;
-    session.watching().await;
-    let (_, first) = sent(&client, &mut session, "a", 1).await;
-    let (_, second) = sent(&client, &mut session, "b", 2).await;
+async fn receipts_resolve_waits() {
+    let (_server, client, mut session) = start_watching_client().await;
+    session.send_watching().await;
+    let (_, first) = send_accepted(&client, &mut session, "a", 1).await;
+    let (_, second) = send_accepted(&client, &mut session, "b", 2).await;
     let serve = async {
         // The client may have sent before or after it handled the notice, so it may ask or not. The result is the same.
-        session.receipt(Status::Delivered, 1).await;
-        session.receipt(Status::Read, 2).await;
+        session.send_receipt(Status::Delivered, 1).await;
+        session.send_receipt(Status::Read, 2).await;
         loop {
-            let send = session.hear_send().await;
-            session.answer(&send, Status::Accepted, 0).await;
+            let send = session.recv_send().await;
+            session.respond(&send, Status::Accepted, 0).await;
         }
     };
     let wait = async {
-        let first = soon(client.wait_status(&first, Status::Delivered)).await;
-        let second = soon(client.wait_status(&second, Status::Read)).await;
+        let first = with_timeout(client.wait_status(&first, Status::Delivered)).await;
+        let second = with_timeout(client.wait_status(&second, Status::Read)).await;
         (
             first.expect("settled").status,
             second.expect("settled").status,
@@ -59,133 +64,133 @@ async fn receipts_settle_what_is_open() {
 
 /// Receipts may have been missed before each notice. The client asks for the status of open messages.
 #[tokio::test]
-async fn each_watch_asks_about_what_is_open() {
-    let (mut server, client, mut session) = watching().await;
-    session.watching().await;
-    sent(&client, &mut session, "a", 1).await;
-    let (send, response) = sent(&client, &mut session, "b", 2).await;
-    let wait = soon(client.wait_status(&response, Status::Delivered));
+async fn each_watch_queries_tracked_messages() {
+    let (mut server, client, mut session) = start_watching_client().await;
+    session.send_watching().await;
+    send_accepted(&client, &mut session, "a", 1).await;
+    let (send, response) = send_accepted(&client, &mut session, "b", 2).await;
+    let wait = with_timeout(client.wait_status(&response, Status::Delivered));
     let serve = async {
         drop(session);
         let mut session = server.welcome().await;
-        session.watching().await;
-        let question = session.hear_send().await;
+        session.send_watching().await;
+        let query = session.recv_send().await;
         assert_eq!(
-            (&question.id, question.status_of),
-            (&send.id, Some(place(2)))
+            (&query.id, query.status_of),
+            (&send.id, Some(wire_cursor(2)))
         );
-        session.answer(&question, Status::Accepted, 2).await;
+        session.respond(&query, Status::Accepted, 2).await;
         // Again, after a change of leader.
-        session.watching().await;
-        let question = session.hear_send().await;
-        session.answer(&question, Status::Delivered, 2).await;
+        session.send_watching().await;
+        let query = session.recv_send().await;
+        session.respond(&query, Status::Delivered, 2).await;
         session
     };
-    let (settled, _session) = tokio::join!(wait, serve);
-    assert_eq!(settled.expect("settled").status, Status::Delivered);
+    let (result, _session) = tokio::join!(wait, serve);
+    assert_eq!(result.expect("settled").status, Status::Delivered);
 }
 
 /// A conversation whose questions are rejected or get no answer delays only its own questions.
 #[tokio::test]
-async fn questions_wait_in_their_own_conversation() {
-    let (mut server, client, mut session) = watching().await;
-    let mut open = Vec::new();
+async fn blocked_queries_do_not_delay_other_conversations() {
+    let (mut server, client, mut session) = start_watching_client().await;
+    let mut accepted = Vec::new();
     for (to, id) in [("bob", "a"), ("bob", "b"), ("bob", "c"), ("carol", "x")] {
         let options = SendOptions::default().id(id);
         let handle = client.send(to, "hello", options).await.expect("taken");
-        let send = session.hear_send().await;
+        let send = session.recv_send().await;
         session.accept(&send, 1).await;
-        open.push(soon(handle).await.expect("accepted"));
+        accepted.push(with_timeout(handle).await.expect("accepted"));
     }
     drop(session);
     let mut session = server.accept().await;
-    session.welcome_sharing(3, 2).await;
-    session.watching().await;
-    let waits = open
+    session.welcome_with_share(3, 2).await;
+    session.send_watching().await;
+    let waits = accepted
         .iter()
         .map(|response| client.wait_status(response, Status::Delivered));
     let mut waits: Vec<_> = waits.map(Box::pin).collect();
-    let carols = waits.pop().expect("four waits");
-    let bobs = futures::future::join_all(waits);
+    let carol_wait = waits.pop().expect("four waits");
+    let bob_waits = futures::future::join_all(waits);
     let serve = async {
-        let mut of_bob = Vec::new();
+        let mut bob_queries = Vec::new();
         for _ in 0..3 {
-            let question = session.hear_send().await;
-            if question.to == "carol" {
-                session.answer(&question, Status::Delivered, 1).await;
+            let query = session.recv_send().await;
+            if query.to == "carol" {
+                session.respond(&query, Status::Delivered, 1).await;
             } else {
-                of_bob.push(question);
+                bob_queries.push(query);
             }
         }
-        session.hear_nothing_for(Duration::from_millis(60)).await;
-        of_bob
+        session.assert_silent_for(Duration::from_millis(60)).await;
+        bob_queries
     };
     // Two of Bob's three questions stay unanswered. Carol's is asked and answered meanwhile.
-    let asked = tokio::select! {
-        _ = bobs => panic!("nothing of Bob's was answered"),
-        (settled, asked) = async { tokio::join!(soon(carols), soon(serve)) } => {
-            assert_eq!(settled.expect("settled").status, Status::Delivered);
-            asked
+    let queries = tokio::select! {
+        _ = bob_waits => panic!("nothing of Bob's was answered"),
+        (result, queries) = async { tokio::join!(with_timeout(carol_wait), with_timeout(serve)) } => {
+            assert_eq!(result.expect("settled").status, Status::Delivered);
+            queries
         }
     };
-    assert_eq!(asked.len(), 2, "{asked:?}");
+    assert_eq!(queries.len(), 2, "{queries:?}");
 
     // The rejected questions pause for long. The client still asks about open messages in another conversation.
     let mut overloaded = error(v1::Code::Overloaded);
     overloaded.retry_after_ms = 600_000;
-    for question in &asked {
-        session.reject(question, overloaded.clone()).await;
+    for query in &queries {
+        session.reject(query, overloaded.clone()).await;
     }
-    session.watching().await;
-    let again = open.last().expect("Carol's");
-    let wait = soon(client.wait_status(again, Status::Delivered));
+    session.send_watching().await;
+    let carol_result = accepted.last().expect("Carol's");
+    let wait = with_timeout(client.wait_status(carol_result, Status::Delivered));
     let serve = async {
         loop {
-            let question = session.hear_send().await;
-            if question.to == "carol" {
-                session.answer(&question, Status::Delivered, 1).await;
+            let query = session.recv_send().await;
+            if query.to == "carol" {
+                session.respond(&query, Status::Delivered, 1).await;
                 return;
             }
-            session.reject(&question, overloaded.clone()).await;
+            session.reject(&query, overloaded.clone()).await;
         }
     };
-    let (settled, ()) = tokio::join!(wait, soon(serve));
-    assert_eq!(settled.expect("settled").status, Status::Delivered);
+    let (result, ()) = tokio::join!(wait, with_timeout(serve));
+    assert_eq!(result.expect("settled").status, Status::Delivered);
 }
 
 /// A watermark does not cover messages that were reported expired before. So a message of an earlier watch waits for
 /// the answer to its question.
 #[tokio::test]
-async fn a_mark_does_not_hide_an_expiry() {
-    let (mut server, client, mut session) = watching().await;
-    session.watching().await;
-    sent(&client, &mut session, "a", 1).await;
-    let (_, response) = sent(&client, &mut session, "b", 2).await;
+async fn watermark_does_not_mask_expiry() {
+    let (mut server, client, mut session) = start_watching_client().await;
+    session.send_watching().await;
+    send_accepted(&client, &mut session, "a", 1).await;
+    let (_, response) = send_accepted(&client, &mut session, "b", 2).await;
     drop(session);
-    let wait = soon(client.wait_status(&response, Status::Delivered));
+    let wait = with_timeout(client.wait_status(&response, Status::Delivered));
     let serve = async {
         let mut session = server.welcome().await;
-        session.watching().await;
-        session.receipt(Status::Delivered, 3).await;
-        let question = session.hear_send().await;
-        session.answer(&question, Status::Expired, 2).await;
+        session.send_watching().await;
+        session.send_receipt(Status::Delivered, 3).await;
+        let query = session.recv_send().await;
+        session.respond(&query, Status::Expired, 2).await;
         session
     };
-    let (settled, _session) = tokio::join!(wait, serve);
-    assert_eq!(settled.expect("settled").status, Status::Expired);
+    let (result, _session) = tokio::join!(wait, serve);
+    assert_eq!(result.expect("settled").status, Status::Expired);
 }
 
 /// Goal: a message that is delivered while an earlier one still waits is reported, and the earlier one is not.
 #[tokio::test]
-async fn a_message_delivered_ahead_of_others_is_told() {
-    let (_server, client, mut session) = watching().await;
-    session.watching().await;
-    let (_, first) = sent(&client, &mut session, "a", 1).await;
-    let (_, second) = sent(&client, &mut session, "b", 2).await;
+async fn reports_out_of_order_delivery() {
+    let (_server, client, mut session) = start_watching_client().await;
+    session.send_watching().await;
+    let (_, first) = send_accepted(&client, &mut session, "a", 1).await;
+    let (_, second) = send_accepted(&client, &mut session, "b", 2).await;
     let receipt = |status: Status| v1::Receipt {
         peer: "bob".to_owned(),
         status: status as i32,
-        incarnation: place(0).incarnation,
+        incarnation: wire_cursor(0).incarnation,
         ..v1::Receipt::default()
     };
     let seq = |seq| {
@@ -202,12 +207,12 @@ async fn a_message_delivered_ahead_of_others_is_told() {
         ranges: seq(1),
         ..receipt(Status::Expired)
     };
-    let serve = session.say(server_frame::Frame::Receipts(v1::Receipts {
+    let serve = session.send_frame(server_frame::Frame::Receipts(v1::Receipts {
         receipts: vec![delivered, expired],
         missed_up_to: 0,
     }));
-    let first = soon(client.wait_status(&first, Status::Delivered));
-    let second = soon(client.wait_status(&second, Status::Delivered));
+    let first = with_timeout(client.wait_status(&first, Status::Delivered));
+    let second = with_timeout(client.wait_status(&second, Status::Delivered));
     let (first, second, ()) = tokio::join!(first, second, serve);
     assert_eq!(first.expect("settled").status, Status::Expired);
     assert_eq!(second.expect("settled").status, Status::Delivered);
@@ -215,22 +220,22 @@ async fn a_message_delivered_ahead_of_others_is_told() {
 
 /// A question that no server can answer any more ends the wait.
 #[tokio::test]
-async fn a_forgotten_message_ends_the_wait() {
-    let (mut server, client, mut session) = watching().await;
-    let (_, response) = sent(&client, &mut session, "a", 1).await;
-    let wait = soon(client.wait_status(&response, Status::Delivered));
+async fn wait_fails_when_id_is_too_old() {
+    let (mut server, client, mut session) = start_watching_client().await;
+    let (_, response) = send_accepted(&client, &mut session, "a", 1).await;
+    let wait = with_timeout(client.wait_status(&response, Status::Delivered));
     let serve = async {
         drop(session);
         let mut session = server.welcome().await;
-        session.watching().await;
-        let question = session.hear_send().await;
-        session.reject(&question, error(v1::Code::Overloaded)).await;
-        let question = session.hear_send().await;
-        session.reject(&question, error(v1::Code::IdTooOld)).await;
+        session.send_watching().await;
+        let query = session.recv_send().await;
+        session.reject(&query, error(v1::Code::Overloaded)).await;
+        let query = session.recv_send().await;
+        session.reject(&query, error(v1::Code::IdTooOld)).await;
         session
     };
-    let (settled, _session) = tokio::join!(wait, serve);
+    let (result, _session) = tokio::join!(wait, serve);
     assert!(
-        matches!(settled, Err(Error::Rejected(rejection)) if rejection.code == v1::Code::IdTooOld)
+        matches!(result, Err(Error::Rejected(rejection)) if rejection.code == v1::Code::IdTooOld)
     );
 }

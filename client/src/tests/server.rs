@@ -16,28 +16,28 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{Client, Credentials, Options};
 
 /// Time-out for everything that a test waits for.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct Server {
+pub(super) struct MockServer {
     pub(super) address: SocketAddr,
-    sessions: mpsc::Receiver<Session>,
+    sessions: mpsc::Receiver<MockSession>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Drop for Server {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 /// The server's side of one session. Dropping it ends the session.
-pub(super) struct Session {
+pub(super) struct MockSession {
     pub(super) hello: v1::Hello,
     inbound: Streaming<ClientFrame>,
     outbound: mpsc::Sender<Result<ServerFrame, Status>>,
 }
 
-struct Service(mpsc::Sender<Session>);
+struct Service(mpsc::Sender<MockSession>);
 
 #[tonic::async_trait]
 impl Messaging for Service {
@@ -54,7 +54,7 @@ impl Messaging for Service {
             return Err(Status::invalid_argument("no hello"));
         };
         let (outbound, frames) = mpsc::channel(64);
-        let session = Session {
+        let session = MockSession {
             hello,
             inbound,
             outbound,
@@ -67,7 +67,7 @@ impl Messaging for Service {
     }
 }
 
-impl Server {
+impl MockServer {
     pub(super) async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
@@ -88,15 +88,15 @@ impl Server {
     }
 
     /// The next session, before its greeting.
-    pub(super) async fn accept(&mut self) -> Session {
-        timeout(PATIENCE, self.sessions.recv())
+    pub(super) async fn accept(&mut self) -> MockSession {
+        timeout(TIMEOUT, self.sessions.recv())
             .await
             .expect("a session in time")
             .expect("the server runs")
     }
 
     /// The next session, greeted with a large window and with the cursor at the start.
-    pub(super) async fn welcome(&mut self) -> Session {
+    pub(super) async fn welcome(&mut self) -> MockSession {
         let session = self.accept().await;
         session.welcome(100, 0).await;
         session
@@ -125,48 +125,49 @@ pub(super) fn options(servers: Vec<String>) -> Options {
     }
 }
 
-impl Session {
+impl MockSession {
     /// Greets with a window that one conversation may use completely.
     pub(super) async fn welcome(&self, in_flight_max: u32, committed: u64) {
-        self.greet(in_flight_max, 0, committed, None).await;
+        self.send_welcome(in_flight_max, 0, committed, None).await;
     }
 
     /// Greets with this session epoch.
-    pub(super) async fn welcome_as(
+    pub(super) async fn welcome_with_epoch(
         &self,
         in_flight_max: u32,
         committed: u64,
         epoch: Option<v1::Epoch>,
     ) {
-        self.greet(in_flight_max, 0, committed, epoch).await;
+        self.send_welcome(in_flight_max, 0, committed, epoch).await;
     }
 
     /// Greets with a window of which one conversation may use this share.
-    pub(super) async fn welcome_sharing(&self, in_flight_max: u32, conversation: u32) {
-        self.greet(in_flight_max, conversation, 0, None).await;
+    pub(super) async fn welcome_with_share(&self, in_flight_max: u32, conversation_max: u32) {
+        self.send_welcome(in_flight_max, conversation_max, 0, None)
+            .await;
     }
 
-    async fn greet(
+    async fn send_welcome(
         &self,
         in_flight_max: u32,
-        conversation: u32,
+        conversation_max: u32,
         committed: u64,
         epoch: Option<v1::Epoch>,
     ) {
-        self.say(server_frame::Frame::Welcome(v1::Welcome {
+        self.send_frame(server_frame::Frame::Welcome(v1::Welcome {
             epoch,
             node: "node-1".to_owned(),
             server_time_ms: 1_000_000,
-            cursor: Some(place(committed)),
+            cursor: Some(wire_cursor(committed)),
             in_flight_max,
-            conversation_in_flight_max: conversation,
+            conversation_in_flight_max: conversation_max,
             body_bytes_max: 10,
             ..v1::Welcome::default()
         }))
         .await;
     }
 
-    pub(super) async fn say(&self, frame: server_frame::Frame) {
+    pub(super) async fn send_frame(&self, frame: server_frame::Frame) {
         self.outbound
             .send(Ok(ServerFrame { frame: Some(frame) }))
             .await
@@ -174,13 +175,13 @@ impl Session {
     }
 
     /// Sends what a frame of a later version is to this client: one without a known content.
-    pub(super) async fn say_unknown(&self) {
+    pub(super) async fn send_unknown_frame(&self) {
         let sent = self.outbound.send(Ok(ServerFrame { frame: None })).await;
         sent.expect("the client is there");
     }
 
     pub(super) async fn goodbye(self, code: v1::Code, servers: &[String]) {
-        self.say(server_frame::Frame::Goodbye(v1::Goodbye {
+        self.send_frame(server_frame::Frame::Goodbye(v1::Goodbye {
             error: Some(error(code)),
             servers: servers.to_vec(),
             after_ms: 0,
@@ -189,9 +190,9 @@ impl Session {
     }
 
     /// The next frame that is not a ping. Pings are answered.
-    pub(super) async fn hear(&mut self) -> client_frame::Frame {
+    pub(super) async fn recv_frame(&mut self) -> client_frame::Frame {
         loop {
-            let frame = timeout(PATIENCE, self.inbound.message())
+            let frame = timeout(TIMEOUT, self.inbound.message())
                 .await
                 .expect("a frame in time")
                 .expect("the session lives")
@@ -199,73 +200,73 @@ impl Session {
             match frame.frame.expect("a known frame") {
                 client_frame::Frame::Ping(ping) => {
                     let pong = v1::Pong { nonce: ping.nonce };
-                    self.say(server_frame::Frame::Pong(pong)).await;
+                    self.send_frame(server_frame::Frame::Pong(pong)).await;
                 }
                 frame => return frame,
             }
         }
     }
 
-    pub(super) async fn hear_send(&mut self) -> v1::Send {
-        match self.hear().await {
+    pub(super) async fn recv_send(&mut self) -> v1::Send {
+        match self.recv_frame().await {
             client_frame::Frame::Send(send) => send,
             other => panic!("expected a send, not {other:?}"),
         }
     }
 
     /// The next `count` sends; their ids and positions as `"a1 b2"`, and the frames.
-    pub(super) async fn hear_sends(&mut self, count: usize) -> (String, Vec<v1::Send>) {
+    pub(super) async fn recv_sends(&mut self, count: usize) -> (String, Vec<v1::Send>) {
         let mut sends = Vec::new();
         for _ in 0..count {
-            sends.push(self.hear_send().await);
+            sends.push(self.recv_send().await);
         }
-        let words: Vec<String> = sends
+        let labels: Vec<String> = sends
             .iter()
             .map(|send| format!("{}{}", send.id, send.position))
             .collect();
-        (words.join(" "), sends)
+        (labels.join(" "), sends)
     }
 
     /// Answers pings until the client ends the session.
-    pub(super) async fn answer_pings(&mut self) {
+    pub(super) async fn respond_to_pings(&mut self) {
         while let Ok(Some(frame)) = self.inbound.message().await {
             if let Some(client_frame::Frame::Ping(ping)) = frame.frame {
                 let pong = v1::Pong { nonce: ping.nonce };
-                self.say(server_frame::Frame::Pong(pong)).await;
+                self.send_frame(server_frame::Frame::Pong(pong)).await;
             }
         }
     }
 
     /// The next frame of any kind. Pings are not answered.
-    pub(super) async fn hear_any(&mut self) -> client_frame::Frame {
-        let frame = timeout(PATIENCE, self.inbound.message()).await;
+    pub(super) async fn recv_any_frame(&mut self) -> client_frame::Frame {
+        let frame = timeout(TIMEOUT, self.inbound.message()).await;
         let frame = frame.expect("a frame in time").expect("the session lives");
         frame.and_then(|frame| frame.frame).expect("a known frame")
     }
 
     /// Fails if the client sends anything but pings.
-    pub(super) async fn hear_nothing_for(&mut self, pause: Duration) {
-        let heard = timeout(pause, self.hear()).await;
-        assert!(heard.is_err(), "unexpected {heard:?}");
+    pub(super) async fn assert_silent_for(&mut self, duration: Duration) {
+        let received = timeout(duration, self.recv_frame()).await;
+        assert!(received.is_err(), "unexpected {received:?}");
     }
 
     pub(super) async fn accept(&self, send: &v1::Send, seq: u64) {
-        self.answer(send, v1::Status::Accepted, seq).await;
+        self.respond(send, v1::Status::Accepted, seq).await;
     }
 
-    pub(super) async fn answer(&self, send: &v1::Send, status: v1::Status, seq: u64) {
-        self.say(server_frame::Frame::Send(v1::SendResponse {
+    pub(super) async fn respond(&self, send: &v1::Send, status: v1::Status, seq: u64) {
+        self.send_frame(server_frame::Frame::Send(v1::SendResponse {
             id: send.id.clone(),
             to: send.to.clone(),
             status: status as i32,
-            message_ref: Some(place(seq)),
+            message_ref: Some(wire_cursor(seq)),
             ..v1::SendResponse::default()
         }))
         .await;
     }
 
     pub(super) async fn reject(&self, send: &v1::Send, error: v1::Error) {
-        self.say(server_frame::Frame::Send(v1::SendResponse {
+        self.send_frame(server_frame::Frame::Send(v1::SendResponse {
             id: send.id.clone(),
             to: send.to.clone(),
             status: v1::Status::Rejected as i32,
@@ -275,7 +276,7 @@ impl Session {
         .await;
     }
 
-    pub(super) async fn entries(&self, seqs: impl IntoIterator<Item = u64>) {
+    pub(super) async fn send_entries(&self, seqs: impl IntoIterator<Item = u64>) {
         let entry = |seq| v1::Entry {
             seq,
             envelope: Some(v1::Envelope {
@@ -284,7 +285,7 @@ impl Session {
                 ..v1::Envelope::default()
             }),
         };
-        self.say(server_frame::Frame::Entries(v1::Entries {
+        self.send_frame(server_frame::Frame::Entries(v1::Entries {
             incarnation: 1,
             entries: seqs.into_iter().map(entry).collect(),
             ..v1::Entries::default()
@@ -292,8 +293,8 @@ impl Session {
         .await;
     }
 
-    pub(super) async fn receipt(&self, status: v1::Status, up_to_seq: u64) {
-        self.say(server_frame::Frame::Receipts(v1::Receipts {
+    pub(super) async fn send_receipt(&self, status: v1::Status, up_to_seq: u64) {
+        self.send_frame(server_frame::Frame::Receipts(v1::Receipts {
             receipts: vec![v1::Receipt {
                 revision: up_to_seq,
                 peer: "bob".to_owned(),
@@ -307,13 +308,13 @@ impl Session {
         .await;
     }
 
-    pub(super) async fn watching(&self) {
-        self.say(server_frame::Frame::Watching(v1::Watching {}))
+    pub(super) async fn send_watching(&self) {
+        self.send_frame(server_frame::Frame::Watching(v1::Watching {}))
             .await;
     }
 }
 
-pub(super) fn place(seq: u64) -> v1::Cursor {
+pub(super) fn wire_cursor(seq: u64) -> v1::Cursor {
     v1::Cursor {
         incarnation: 1,
         seq,
@@ -328,7 +329,7 @@ pub(super) fn error(code: v1::Code) -> v1::Error {
     }
 }
 
-pub(super) fn gap(expected_position: u64) -> v1::Error {
+pub(super) fn position_gap(expected_position: u64) -> v1::Error {
     v1::Error {
         expected_position,
         ..error(v1::Code::PositionGap)
@@ -336,6 +337,6 @@ pub(super) fn gap(expected_position: u64) -> v1::Error {
 }
 
 /// Fails instead of waiting for ever.
-pub(super) async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(PATIENCE, future).await.expect("in time")
+pub(super) async fn with_timeout<F: Future>(future: F) -> F::Output {
+    timeout(TIMEOUT, future).await.expect("in time")
 }

@@ -14,14 +14,14 @@ use roost_fuzz::{ALL, Target};
 static CHOSEN: OnceLock<Target> = OnceLock::new();
 
 fuzz_target!(
-    init: choose(),
+    init: select_target(),
     |input: &[u8]| {
         let target = CHOSEN.get().expect("chosen at the start");
         (target.read)(input);
     }
 );
 
-fn choose() {
+fn select_target() {
     let name = std::env::var("ROOST_FUZZ_TARGET").unwrap_or_default();
     let Some(target) = ALL.iter().find(|target| target.name == name) else {
         ALL.iter().for_each(|target| println!("{}", target.name));

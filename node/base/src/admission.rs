@@ -48,7 +48,7 @@ pub enum Budget {
 
 /// The place where a budget is counted, and its size.
 #[derive(Clone, Copy, Debug)]
-pub enum Size {
+pub enum BudgetScope {
     /// Each node counts separately. For budgets that only protect the CPU and the log.
     PerNode(Quota),
     /// The leader of the user's shard counts for all nodes.
@@ -60,18 +60,20 @@ pub enum Size {
 impl Budget {
     /// Returns the size of the budget.
     #[must_use]
-    pub const fn size(self) -> Size {
+    pub const fn scope(self) -> BudgetScope {
         match self {
-            Self::Requests => Size::PerNode(Quota::per_hour(180_000, 5_000)),
+            Self::Requests => BudgetScope::PerNode(Quota::per_hour(180_000, 5_000)),
             // Enough to copy 1,000 blocked users and 2,000 contacts to a new number.
-            Self::Changes => Size::PerCluster(Quota::per_hour(3_600, 3_100)),
+            Self::Changes => BudgetScope::PerCluster(Quota::per_hour(3_600, 3_100)),
             // Enough for a full contact list.
-            Self::Profiles => Size::PerCluster(Quota::per_hour(3_600, 2_100)),
+            Self::Profiles => BudgetScope::PerCluster(Quota::per_hour(3_600, 2_100)),
             Self::PinRequests | Self::PinAttempts | Self::LinkAttempts => {
-                Size::PerNode(Quota::per_hour(600, 100))
+                BudgetScope::PerNode(Quota::per_hour(600, 100))
             }
-            Self::FailedLogins => Size::PerNode(Quota::per_hour(3_600, 300)),
-            Self::Messages | Self::FanOut | Self::UnverifiedSms | Self::Sms => Size::Configured,
+            Self::FailedLogins => BudgetScope::PerNode(Quota::per_hour(3_600, 300)),
+            Self::Messages | Self::FanOut | Self::UnverifiedSms | Self::Sms => {
+                BudgetScope::Configured
+            }
         }
     }
 
@@ -149,11 +151,11 @@ impl<'a> Cost<'a> {
         }
     }
 
-    const fn causing(self, effect: Effect) -> Self {
+    const fn with_effect(self, effect: Effect) -> Self {
         Self { effect, ..self }
     }
 
-    const fn revealing(self, reveals: Reveals<'a>) -> Self {
+    const fn with_reveals(self, reveals: Reveals<'a>) -> Self {
         Self { reveals, ..self }
     }
 
@@ -193,19 +195,19 @@ pub fn frame(frame: &Frame) -> Option<MessageCost> {
 /// Returns the price of a query to a shard's leader.
 #[must_use]
 pub fn query<'a>(query: &'a Query) -> Cost<'a> {
-    let of_other_user = |user: &'a str, by: &str| {
+    let profile_read_cost = |user: &'a str, by: &str| {
         if user == by || UserId::is_group(user) {
             Cost::of(Budget::Requests).large()
         } else {
             let cost = Cost::of(Budget::Profiles).large();
-            cost.revealing(Reveals::Account(user))
+            cost.with_reveals(Reveals::Account(user))
         }
     };
     match query {
-        Query::ReadProfile(read) => of_other_user(&read.user, &read.by),
-        Query::ReadPublished(read) => of_other_user(&read.user, &read.by),
+        Query::ReadProfile(read) => profile_read_cost(&read.user, &read.by),
+        Query::ReadPublished(read) => profile_read_cost(&read.user, &read.by),
         Query::FindUsers(find) => {
-            Cost::of(Budget::Requests).revealing(Reveals::Accounts(&find.users))
+            Cost::of(Budget::Requests).with_reveals(Reveals::Accounts(&find.users))
         }
         Query::ReadContacts(_) => Cost::of(Budget::Changes).large(),
         Query::ReadAccount(_)
@@ -262,7 +264,7 @@ impl<'a> Policy<'a> {
     };
 
     /// A command about `user` that does not count in that user's share.
-    const fn about(user: &'a str) -> Self {
+    const fn for_subject(user: &'a str) -> Self {
         Self {
             subject: Some(user),
             ..Self::INTERNAL
@@ -270,27 +272,27 @@ impl<'a> Policy<'a> {
     }
 
     /// A command of `user` about their own rows.
-    const fn own(user: &'a str) -> Self {
+    const fn for_owner(user: &'a str) -> Self {
         Self {
             payer: Some(user),
-            ..Self::about(user)
+            ..Self::for_subject(user)
         }
     }
 
     /// A change of `user`'s account by one of its devices, or by an administrator if that is 0.
-    const fn change(user: &'a str, by_device: u32) -> Self {
+    const fn account_change(user: &'a str, by_device: u32) -> Self {
         match by_device {
-            0 => Self::about(user),
-            _ => Self::own(user),
+            0 => Self::for_subject(user),
+            _ => Self::for_owner(user),
         }
-        .costing(Cost::of(Budget::Changes))
+        .with_cost(Cost::of(Budget::Changes))
     }
 
-    const fn costing(self, cost: Cost<'a>) -> Self {
+    const fn with_cost(self, cost: Cost<'a>) -> Self {
         Self { cost, ..self }
     }
 
-    const fn timed(self) -> Self {
+    const fn requiring_time(self) -> Self {
         Self {
             needs_time: true,
             ..self
@@ -305,48 +307,56 @@ pub fn command(command: &Command) -> Policy<'_> {
     match command {
         Command::Send(send) => Policy {
             cost: if UserId::is_group(&send.to) {
-                Cost::FREE.causing(Effect::FanOut)
+                Cost::FREE.with_effect(Effect::FanOut)
             } else {
-                Cost::FREE.revealing(Reveals::Account(&send.to))
+                Cost::FREE.with_reveals(Reveals::Account(&send.to))
             },
             payer: Some(&send.from),
             items: send.items.len(),
             adds_messages: true,
-            ..Policy::about(&send.to)
+            ..Policy::for_subject(&send.to)
         },
-        Command::Ack(ack) => Policy::own(&ack.user),
-        Command::Read(read) => Policy::own(&read.user),
-        Command::ReceiptAck(ack) => Policy::own(&ack.user),
-        Command::TouchDevice(see) => Policy::own(&see.user).timed(),
-        Command::LookUp(lookup) => Policy::own(&lookup.user).timed(),
+        Command::Ack(ack) => Policy::for_owner(&ack.user),
+        Command::Read(read) => Policy::for_owner(&read.user),
+        Command::ReceiptAck(ack) => Policy::for_owner(&ack.user),
+        Command::TouchDevice(touch) => Policy::for_owner(&touch.user).requiring_time(),
+        Command::LookUp(lookup) => Policy::for_owner(&lookup.user).requiring_time(),
 
-        Command::RequestPin(request) => Policy::about(&request.user)
-            .costing(Cost::of(Budget::PinRequests).causing(Effect::Sms))
-            .timed(),
-        Command::Register(register) => Policy::about(&register.user)
-            .costing(Cost::of(Budget::PinAttempts))
-            .timed(),
-        Command::AddDevice(add) if !add.link_hash.is_empty() => Policy::about(&add.user)
-            .costing(Cost::of(Budget::LinkAttempts))
-            .timed(),
-        Command::AddAppUser(add) => Policy::own(&add.user)
-            .costing(Cost::of(Budget::Changes))
-            .timed(),
+        Command::RequestPin(request) => Policy::for_subject(&request.user)
+            .with_cost(Cost::of(Budget::PinRequests).with_effect(Effect::Sms))
+            .requiring_time(),
+        Command::Register(register) => Policy::for_subject(&register.user)
+            .with_cost(Cost::of(Budget::PinAttempts))
+            .requiring_time(),
+        Command::AddDevice(add) if !add.link_hash.is_empty() => Policy::for_subject(&add.user)
+            .with_cost(Cost::of(Budget::LinkAttempts))
+            .requiring_time(),
+        Command::AddAppUser(add) => Policy::for_owner(&add.user)
+            .with_cost(Cost::of(Budget::Changes))
+            .requiring_time(),
 
-        Command::AddDevice(add) => Policy::change(&add.user, add.by_device).timed(),
-        Command::RemoveDevice(remove) => Policy::change(&remove.user, remove.by_device).timed(),
-        Command::RemoveAccount(remove) => Policy::change(&remove.user, remove.by_device),
-        Command::RenameDevice(rename) => Policy::change(&rename.user, rename.by_device),
-        Command::CreateLink(link) => Policy::change(&link.user, link.by_device).timed(),
-        Command::SetBlocked(set) => Policy::change(&set.user, set.by_device),
-        Command::SetLock(set) => Policy::change(&set.user, set.by_device).timed(),
-        Command::SetPush(set) => Policy::change(&set.user, set.by_device),
-        Command::SetContact(set) => Policy::change(&set.user, set.by_device),
+        Command::AddDevice(add) => {
+            Policy::account_change(&add.user, add.by_device).requiring_time()
+        }
+        Command::RemoveDevice(remove) => {
+            Policy::account_change(&remove.user, remove.by_device).requiring_time()
+        }
+        Command::RemoveAccount(remove) => Policy::account_change(&remove.user, remove.by_device),
+        Command::RenameDevice(rename) => Policy::account_change(&rename.user, rename.by_device),
+        Command::CreateLink(link) => {
+            Policy::account_change(&link.user, link.by_device).requiring_time()
+        }
+        Command::SetBlocked(set) => Policy::account_change(&set.user, set.by_device),
+        Command::SetLock(set) => Policy::account_change(&set.user, set.by_device).requiring_time(),
+        Command::SetPush(set) => Policy::account_change(&set.user, set.by_device),
+        Command::SetContact(set) => Policy::account_change(&set.user, set.by_device),
         // Nothing comes back from a peer who has no account, or does not reply.
-        Command::Subscribe(step) => Policy::change(&step.user, step.by_device),
-        Command::SetProfile(set) => Policy::change(&set.user, set.by_device),
-        Command::Publish(publish) => Policy::change(&publish.user, publish.by_device),
-        Command::Retract(retract) => Policy::change(&retract.user, retract.by_device),
+        Command::Subscribe(subscribe) => {
+            Policy::account_change(&subscribe.user, subscribe.by_device)
+        }
+        Command::SetProfile(set) => Policy::account_change(&set.user, set.by_device),
+        Command::Publish(publish) => Policy::account_change(&publish.user, publish.by_device),
+        Command::Retract(retract) => Policy::account_change(&retract.user, retract.by_device),
         Command::ChangeMedia(change) => {
             let budget = match change.step {
                 Some(Step::Begin(_)) => Budget::Changes,
@@ -354,31 +364,31 @@ pub fn command(command: &Command) -> Policy<'_> {
                 | Some(Step::Release(_) | Step::Move(_))
                 | None => Budget::Requests,
             };
-            let policy = Policy::change(&change.user, change.by_device);
-            policy.costing(Cost::of(budget)).timed()
+            let policy = Policy::account_change(&change.user, change.by_device);
+            policy.with_cost(Cost::of(budget)).requiring_time()
         }
         Command::ChangeGroup(change) => Policy {
-            cost: group_change(change),
+            cost: group_change_cost(change),
             payer: Some(&change.by),
-            ..Policy::about(&change.group).timed()
+            ..Policy::for_subject(&change.group).requiring_time()
         },
 
         Command::Inbound(inbound) => {
             let items = inbound.items.iter().filter_map(|row| row.item.as_ref());
             Policy {
-                items: items.map(queues_of).sum(),
-                adds_messages: ShardId(inbound.source).is_for_copies(),
+                items: items.map(queue_count).sum(),
+                adds_messages: ShardId(inbound.source).is_copy_outbox(),
                 ..Policy::INTERNAL
             }
         }
-        Command::Trim(trim) => Policy::about(&trim.user),
-        Command::Suspend(suspend) => Policy::about(&suspend.user),
-        Command::ChangeService(change) => Policy::about(&change.user).timed(),
+        Command::Trim(trim) => Policy::for_subject(&trim.user),
+        Command::Suspend(suspend) => Policy::for_subject(&suspend.user),
+        Command::ChangeService(change) => Policy::for_subject(&change.user).requiring_time(),
         Command::ReserveSms(_)
         | Command::RunJob(_)
         | Command::FinishJob(_)
         | Command::WakeDevices(_)
-        | Command::RaiseLevel(_) => Policy::INTERNAL.timed(),
+        | Command::RaiseLevel(_) => Policy::INTERNAL.requiring_time(),
         Command::Expire(_)
         | Command::OutboxTrim(_)
         | Command::SweepIds(_)
@@ -399,21 +409,21 @@ pub fn command(command: &Command) -> Policy<'_> {
     }
 }
 
-fn group_change(change: &ChangeGroup) -> Cost<'_> {
+fn group_change_cost(change: &ChangeGroup) -> Cost<'_> {
     let cost = Cost::of(Budget::Changes);
     match &change.action {
         // The member list shows who has joined.
         Some(Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit)) => cost
-            .causing(Effect::FanOut)
-            .revealing(Reveals::Accounts(&edit.add)),
-        Some(Action::Join(_)) => cost.causing(Effect::FanOut),
+            .with_effect(Effect::FanOut)
+            .with_reveals(Reveals::Accounts(&edit.add)),
+        Some(Action::Join(_)) => cost.with_effect(Effect::FanOut),
         Some(Action::Invite(_)) | None => cost,
     }
 }
 
 /// Returns the number of queues that an outbox item changes.
 #[must_use]
-pub fn queues_of(item: &OutboxItem) -> usize {
+pub fn queue_count(item: &OutboxItem) -> usize {
     match &item.content {
         Some(Content::GroupMessage(message)) => message.to.len().max(1),
         Some(

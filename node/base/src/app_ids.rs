@@ -11,10 +11,10 @@ use std::fmt::Write as _;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::types::{APP_GROUP, APP_USER, UserId};
+use crate::types::{APP_GROUP_PREFIX, APP_USER_PREFIX, UserId};
 
 /// How programs write the ids of the app, and how Roost does.
-const PREFIXES: [(&str, &str); 2] = [("user:", APP_USER), ("group:", APP_GROUP)];
+const PREFIXES: [(&str, &str); 2] = [("user:", APP_USER_PREFIX), ("group:", APP_GROUP_PREFIX)];
 
 /// Maximum bytes of an id of the app, as of `sub` in OpenID Connect Core 1.0, section 2.
 const ID_BYTES_MAX: usize = 255;
@@ -24,66 +24,68 @@ const ID_BYTES_MAX: usize = 255;
 #[error(
     "an address is user:ID or group:ID with 1 to 255 bytes of the app's own id, a phone number, or the name of a service"
 )]
-pub struct Unfit;
+pub struct InvalidAppId;
 
 /// The account of the app's user with this id.
 ///
 /// # Errors
 /// If the id is empty or too long.
-pub fn user(id: &str) -> Result<UserId, Unfit> {
-    encode(APP_USER, id)
+pub fn user(id: &str) -> Result<UserId, InvalidAppId> {
+    encode(APP_USER_PREFIX, id)
 }
 
 /// The app's group with this id.
 ///
 /// # Errors
 /// As [`user`].
-pub fn group(id: &str) -> Result<UserId, Unfit> {
-    encode(APP_GROUP, id)
+pub fn group(id: &str) -> Result<UserId, InvalidAppId> {
+    encode(APP_GROUP_PREFIX, id)
 }
 
 /// Reads an address as programs write it: `user:ID` or `group:ID` with an id of the app, or any id of Roost.
 ///
 /// # Errors
 /// If it is none of these.
-pub fn parse(address: &str) -> Result<UserId, Unfit> {
+pub fn parse(address: &str) -> Result<UserId, InvalidAppId> {
     let mut prefixes = PREFIXES.iter();
-    match prefixes.find_map(|(theirs, ours)| Some((ours, address.strip_prefix(theirs)?))) {
+    match prefixes
+        .find_map(|(external, internal)| Some((internal, address.strip_prefix(external)?)))
+    {
         Some((prefix, id)) => encode(prefix, id),
-        None => UserId::parse(address).map_err(|_| Unfit),
+        None => UserId::parse(address).map_err(|_| InvalidAppId),
     }
 }
 
 /// An id of Roost as programs write it. [`parse`] gives the same id back.
 #[must_use]
 pub fn address(user: &str) -> String {
-    let of_app = |(theirs, ours): &(&str, &str)| {
-        let id = decode(user.strip_prefix(ours)?)?;
+    let to_external = |(external, internal): &(&str, &str)| {
+        let id = decode(user.strip_prefix(internal)?)?;
         // An administrator can make an account whose name only looks encoded.
-        (encode(ours, &id).ok()?.as_str() == user).then(|| format!("{theirs}{id}"))
+        (encode(internal, &id).ok()?.as_str() == user).then(|| format!("{external}{id}"))
     };
-    let found = PREFIXES.iter().find_map(of_app);
-    found.unwrap_or_else(|| user.to_owned())
+    let external_address = PREFIXES.iter().find_map(to_external);
+    external_address.unwrap_or_else(|| user.to_owned())
 }
 
-fn encode(prefix: &str, id: &str) -> Result<UserId, Unfit> {
-    let mut text = prefix.to_owned();
+fn encode(prefix: &str, id: &str) -> Result<UserId, InvalidAppId> {
+    let mut encoded = prefix.to_owned();
     for byte in id.bytes() {
         let letter = char::from(byte.to_ascii_lowercase());
-        let written = match byte {
-            b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' => write!(text, "{letter}"),
-            b'A'..=b'Z' => write!(text, "_{letter}"),
-            ..0x80 => write!(text, "_{byte:02x}"),
-            0x80.. => write!(text, "__{byte:02x}"),
+        let result = match byte {
+            b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' => write!(encoded, "{letter}"),
+            b'A'..=b'Z' => write!(encoded, "_{letter}"),
+            ..0x80 => write!(encoded, "_{byte:02x}"),
+            0x80.. => write!(encoded, "__{byte:02x}"),
         };
-        written.expect("a string takes any text");
+        result.expect("a string takes any text");
     }
     if !(1..=ID_BYTES_MAX).contains(&id.len()) {
-        return Err(Unfit);
+        return Err(InvalidAppId);
     }
     let hashed = || format!("{prefix}_9{:.40x}", Sha256::digest(id));
-    let user = UserId::parse(&text).or_else(|_| UserId::parse(&hashed()));
-    user.map_err(|_| Unfit)
+    let user = UserId::parse(&encoded).or_else(|_| UserId::parse(&hashed()));
+    user.map_err(|_| InvalidAppId)
 }
 
 fn decode(text: &str) -> Option<String> {
@@ -109,9 +111,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usual_ids_fit_and_stay_readable() {
+    fn typical_ids_stay_readable() {
         let uuid = "3f2b8c1e-9d4a-4e57-b6c0-7a1d5e9f0c23";
-        for (written, wanted) in [
+        for (input, expected) in [
             ("user:42", "user.42"),
             ("user:Ann@example.com", "user._ann_40example.com"),
             ("user:jos\u{e9}_", "user.jos__c3__a9_5f"),
@@ -120,15 +122,15 @@ mod tests {
             ("+4915100000001", "+4915100000001"),
             ("billing", "billing"),
         ] {
-            assert_eq!(parse(written).as_ref().map(UserId::as_str), Ok(wanted));
-            assert_eq!(address(wanted), written);
+            assert_eq!(parse(input).as_ref().map(UserId::as_str), Ok(expected));
+            assert_eq!(address(expected), input);
         }
         assert!(user(&"Q".repeat(29)).is_ok() && user(&"q".repeat(59)).is_ok());
         let long = user(&"Q".repeat(30)).map(|it| it.to_string());
         let hashed = "user._90a3c89d16d0fc995af32a183c4dd79a575d88714";
         assert_eq!((long.as_deref(), &*address(hashed)), (Ok(hashed), hashed));
-        for unfit in ["", &"q".repeat(256)] {
-            assert_eq!(user(unfit), Err(Unfit));
+        for invalid in ["", &"q".repeat(256)] {
+            assert_eq!(user(invalid), Err(InvalidAppId));
         }
     }
 
@@ -137,7 +139,7 @@ mod tests {
         ///
         /// Every generated id fits in 59 bytes: an ASCII character takes up to 3, and U+00E9 takes 8.
         #[test]
-        fn an_id_can_be_read_from_its_account(
+        fn app_id_round_trips_through_user_id(
             id in "[a-cA-C0-9_.:+@\\x00]{1,19}|[a-cA-C0-9_.:+@\\x00\u{e9}]{1,7}"
         ) {
             let account = user(&id)?.to_string();
@@ -146,7 +148,7 @@ mod tests {
         }
 
         #[test]
-        fn every_account_has_an_address(name in "(user\\.|group\\.app\\.)[a-f0-9_]{0,8}") {
+        fn user_id_round_trips_through_address(name in "(user\\.|group\\.app\\.)[a-f0-9_]{0,8}") {
             prop_assert_eq!(parse(&address(&name))?.to_string(), name);
         }
     }

@@ -35,7 +35,7 @@ pub enum Action {
     RemoveWebhook,
     ExportAccount,
     ListAccounts,
-    SetStanding,
+    SetNodeState,
     RecoverShard,
     PauseMoves,
     ResumeMoves,
@@ -49,7 +49,7 @@ pub enum Action {
 /// A line of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Line {
+pub struct AuditRecord {
     /// By the node's clock (RFC 3339, UTC).
     #[serde(default)]
     pub time: String,
@@ -95,15 +95,15 @@ pub struct Position {
 
 /// What stands for an account in the log: `#` and 32 hexadecimal digits.
 #[must_use]
-pub fn name_of(secret: &ClusterSecret, user: &str) -> String {
+pub fn audit_id(secret: &ClusterSecret, user: &str) -> String {
     format!("#{:032x}", u128::from_be_bytes(secret.user_hash(user).0))
 }
 
 /// The log of one node.
 #[derive(Debug)]
-pub struct AdminLog(Mutex<PathBuf>);
+pub struct AuditLog(Mutex<PathBuf>);
 
-impl AdminLog {
+impl AuditLog {
     /// The log in this data directory.
     #[must_use]
     pub fn new(data_dir: &Path) -> Self {
@@ -114,14 +114,14 @@ impl AdminLog {
     ///
     /// # Errors
     /// The disk is full or fails. No partial line is left if the file can still be truncated.
-    pub fn append(&self, line: &Line) -> io::Result<()> {
-        let mut text = serde_json::to_vec(line)?;
-        text.push(b'\n');
+    pub fn append(&self, record: &AuditRecord) -> io::Result<()> {
+        let mut json = serde_json::to_vec(record)?;
+        json.push(b'\n');
         let path = self.0.lock();
         let mut options = OpenOptions::new();
         let mut file = options.create(true).append(true).mode(0o600).open(&*path)?;
         let length = file.metadata()?.len();
-        file.write_all(&text)
+        file.write_all(&json)
             .inspect_err(|_| drop(file.set_len(length)))?;
         if let (0, Some(directory)) = (length, path.parent()) {
             File::open(directory)?.sync_all()?;

@@ -7,15 +7,15 @@
 #[cfg(all(feature = "failpoints", not(debug_assertions)))]
 compile_error!("the feature `failpoints` breaks promises on purpose: no release may contain it");
 
-macro_rules! breaks {
+macro_rules! failpoints {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// One deliberate break.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Break {
+        pub enum Failpoint {
             $($(#[$doc])* $name,)*
         }
 
-        impl Break {
+        impl Failpoint {
             /// All breaks.
             pub const ALL: &'static [Self] = &[$(Self::$name),*];
 
@@ -30,7 +30,7 @@ macro_rules! breaks {
     };
 }
 
-breaks! {
+failpoints! {
     /// Requests for a sync are answered without one.
     NoSync = "no-sync",
     /// A vote is answered but not written.
@@ -67,13 +67,13 @@ breaks! {
 /// When `ROOST_FAILPOINT` names no known break.
 #[cfg(feature = "failpoints")]
 #[must_use]
-pub fn chosen() -> Option<Break> {
+pub fn chosen() -> Option<Failpoint> {
     use std::sync::OnceLock;
 
-    static CHOSEN: OnceLock<Option<Break>> = OnceLock::new();
+    static CHOSEN: OnceLock<Option<Failpoint>> = OnceLock::new();
     *CHOSEN.get_or_init(|| {
         let name = std::env::var("ROOST_FAILPOINT").ok()?;
-        let known = Break::ALL.iter().find(|known| known.name() == name);
+        let known = Failpoint::ALL.iter().find(|known| known.name() == name);
         Some(*known.unwrap_or_else(|| panic!("ROOST_FAILPOINT={name}: there is no such break")))
     })
 }
@@ -81,21 +81,21 @@ pub fn chosen() -> Option<Break> {
 /// Always `None`: this build cannot break anything.
 #[cfg(not(feature = "failpoints"))]
 #[must_use]
-pub const fn chosen() -> Option<Break> {
+pub const fn chosen() -> Option<Failpoint> {
     None
 }
 
 /// Whether this process breaks this promise.
 #[cfg(feature = "failpoints")]
 #[must_use]
-pub fn on(which: Break) -> bool {
+pub fn on(which: Failpoint) -> bool {
     chosen() == Some(which)
 }
 
 /// Always `false`.
 #[cfg(not(feature = "failpoints"))]
 #[must_use]
-pub const fn on(_: Break) -> bool {
+pub const fn on(_: Failpoint) -> bool {
     false
 }
 

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use crate::types::NodeId;
 
 /// A process with a sync that takes longer than this is stuck, and only a restart can help.
-pub const SYNC_STUCK: Duration = Duration::from_secs(60);
+pub const SYNC_STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum difference between a node's wall clock and the majority's, in milliseconds. Beyond it, shard time ignores the clock,
 /// and the node gives up its leaderships. Clocks with a time service are far closer, so only a wrong clock is that far off.
@@ -56,43 +56,43 @@ pub const NO_LEADER_MAX: Duration = Duration::from_secs(3);
 pub const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// A node that has been silent for this long is away: a restart takes less time, also that of most hosts.
-pub const AWAY_AFTER: Duration = Duration::from_secs(120);
+pub const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A node that was at fault gets leaderships back after this time without a fault.
-pub const RECOVERED_AFTER: Duration = Duration::from_secs(5);
+pub const HEALTHY_PERIOD: Duration = Duration::from_secs(5);
 
 /// A disk on which a sync takes less time is never slow.
-const SLOW_MIN: Duration = Duration::from_millis(100);
+const SLOW_SYNC_MIN: Duration = Duration::from_millis(100);
 
 /// A slow disk needs so many times as long as the others.
-const SLOW_FACTOR: u32 = 10;
+const SLOW_SYNC_FACTOR: u32 = 10;
 
 /// Whether a disk is far slower than most others. The durations are those of usual syncs, zero if not known. One other disk
 /// cannot tell.
 pub fn is_slow(sync: Duration, others: impl IntoIterator<Item = Duration>) -> bool {
-    let known = others.into_iter().filter(|sync| !sync.is_zero());
-    let mut others: Vec<Duration> = known.collect();
+    let measured = others.into_iter().filter(|sync| !sync.is_zero());
+    let mut others: Vec<Duration> = measured.collect();
     others.sort_unstable();
     // Of two others, the slower one counts.
-    let usual = others.get(others.len() / 2).copied().unwrap_or_default();
-    others.len() >= 2 && sync >= SLOW_MIN && sync >= SLOW_FACTOR * usual
+    let median = others.get(others.len() / 2).copied().unwrap_or_default();
+    others.len() >= 2 && sync >= SLOW_SYNC_MIN && sync >= SLOW_SYNC_FACTOR * median
 }
 
 /// A node is cut off after a silence of this many longest election time-outs. The other nodes have new leaders by then.
-const CUT_OFF_ELECTIONS: u32 = 3;
+const PARTITION_ELECTION_TIMEOUTS: u32 = 3;
 
 /// Consecutive checks that must find silence. A node that was frozen first sees a long silence, because it has not yet read
 /// what the other nodes sent meanwhile.
-const CUT_OFF_CHECKS: u32 = 4;
+const PARTITION_CHECKS: u32 = 4;
 
 /// Whether this node is cut off from the other nodes, by what its replicas hear.
 #[derive(Debug, Default)]
-pub struct CutOff {
+pub struct PartitionDetector {
     /// Consecutive checks that found silence.
     silent_checks: u32,
 }
 
-impl CutOff {
+impl PartitionDetector {
     /// Adds a check, and returns whether the node is cut off. `silences` has one item for each running replica: for how long it
     /// has heard neither from a leader nor from a majority. `election_max` is the longest election time-out.
     pub fn check(
@@ -102,71 +102,71 @@ impl CutOff {
     ) -> bool {
         let mut silent = silences
             .into_iter()
-            .map(|silence| silence > CUT_OFF_ELECTIONS * election_max);
+            .map(|silence| silence > PARTITION_ELECTION_TIMEOUTS * election_max);
         // One replica that hears another node is enough. A node without replicas cannot tell, and does not count as cut off.
         self.silent_checks = if silent.next() == Some(true) && silent.all(|is_silent| is_silent) {
             self.silent_checks.saturating_add(1)
         } else {
             0
         };
-        self.silent_checks >= CUT_OFF_CHECKS
+        self.silent_checks >= PARTITION_CHECKS
     }
 }
 
 /// The last answer of a shard to this node's requests.
 #[derive(Clone, Copy, Debug)]
-pub struct Answers {
+pub struct ResponseTracker {
     /// Time of the last answer, or of the first request if there was no answer.
-    last: Instant,
+    last_response: Instant,
     /// The node that gave the last answer.
-    by: Option<NodeId>,
+    responder: Option<NodeId>,
 }
 
-impl Answers {
+impl ResponseTracker {
     /// There was no answer yet. The first request is sent `now`.
     #[must_use]
-    pub fn none(now: Instant) -> Self {
+    pub fn new(now: Instant) -> Self {
         Self {
-            last: now,
-            by: None,
+            last_response: now,
+            responder: None,
         }
     }
 
     /// A node has answered for the shard.
-    pub fn note(&mut self, node: NodeId, now: Instant) {
+    pub fn record(&mut self, node: NodeId, now: Instant) {
         *self = Self {
-            last: now,
-            by: Some(node),
+            last_response: now,
+            responder: Some(node),
         };
     }
 
     /// Whether the shard does not answer.
     #[must_use]
     pub fn is_silent(&self, now: Instant) -> bool {
-        now.duration_since(self.last) >= SHARD_SILENCE_MAX
+        now.duration_since(self.last_response) >= SHARD_SILENCE_MAX
     }
 
     /// When `node`, which was asked at `asked`, is silent if it answers nothing more. A node that answers other requests for the
     /// shard is only busy.
     #[must_use]
-    pub fn silent_at(&self, node: NodeId, asked: Instant) -> Instant {
-        let heard = if self.by == Some(node) {
-            self.last.max(asked)
+    pub fn silent_at(&self, node: NodeId, sent_at: Instant) -> Instant {
+        let silent_since = if self.responder == Some(node) {
+            self.last_response.max(sent_at)
         } else {
-            asked
+            sent_at
         };
-        heard + NODE_SILENCE_MAX
+        silent_since + NODE_SILENCE_MAX
     }
 }
 
 /// Since when each node has been fit to lead. A node without an entry is not fit.
 #[derive(Debug, Default)]
-pub struct Recovery(BTreeMap<NodeId, Instant>);
+pub struct HealthTracker(BTreeMap<NodeId, Instant>);
 
-impl Recovery {
+impl HealthTracker {
     /// Notes whether a node is fit to lead now.
-    pub fn note(&mut self, node: NodeId, is_fit: bool, now: Instant) {
-        if is_fit {
+    pub fn record(&mut self, node: NodeId, is_healthy: bool, now: Instant) {
+        if is_healthy {
             self.0.entry(node).or_insert(now);
         } else {
             self.0.remove(&node);
@@ -175,9 +175,9 @@ impl Recovery {
 
     /// Whether a node has been fit for long enough to get leaderships back.
     #[must_use]
-    pub fn is_over(&self, node: NodeId, now: Instant) -> bool {
+    pub fn has_recovered(&self, node: NodeId, now: Instant) -> bool {
         let since = self.0.get(&node);
-        since.is_some_and(|since| now.duration_since(*since) >= RECOVERED_AFTER)
+        since.is_some_and(|since| now.duration_since(*since) >= HEALTHY_PERIOD)
     }
 }
 
@@ -197,13 +197,13 @@ mod tests {
         move |ms| start + Duration::from_millis(ms)
     }
 
-    fn check(cut_off: &mut CutOff, silences_ms: &[u64]) -> bool {
+    fn check(detector: &mut PartitionDetector, silences_ms: &[u64]) -> bool {
         let silences = silences_ms.iter().copied().map(Duration::from_millis);
-        cut_off.check(silences, ELECTION_MAX)
+        detector.check(silences, ELECTION_MAX)
     }
 
     #[test]
-    fn a_disk_is_slow_beside_two_that_are_not() {
+    fn disk_is_slow_only_relative_to_two_or_more_peers() {
         for (sync_ms, others_ms, slow) in [
             (500, vec![2, 3], true),
             (90, vec![2, 3], false),
@@ -219,62 +219,65 @@ mod tests {
     }
 
     #[test]
-    fn one_check_after_a_pause_is_not_believed() {
-        let mut cut_off = CutOff::default();
+    fn partition_requires_consecutive_silent_checks() {
+        let mut detector = PartitionDetector::default();
         for silence_ms in [901, 901, 901, 900, 901, 901, 901] {
-            assert!(!check(&mut cut_off, &[silence_ms]));
+            assert!(!check(&mut detector, &[silence_ms]));
         }
-        assert!(check(&mut cut_off, &[901]));
-        assert!(!check(&mut cut_off, &[0]));
+        assert!(check(&mut detector, &[901]));
+        assert!(!check(&mut detector, &[0]));
     }
 
     #[test]
-    fn one_replica_that_hears_another_node_is_enough() {
+    fn one_connected_replica_rules_out_partition() {
         for (silences_ms, expected) in [
             (&[][..], false),
             (&[5_000, 5_000], true),
             (&[5_000, 10], false),
             (&[10, 5_000], false),
         ] {
-            let mut cut_off = CutOff::default();
-            let last = (0..10).map(|_| check(&mut cut_off, silences_ms)).last();
+            let mut detector = PartitionDetector::default();
+            let last = (0..10).map(|_| check(&mut detector, silences_ms)).last();
             assert_eq!(last, Some(expected), "{silences_ms:?}");
         }
     }
 
     #[test]
-    fn a_shard_is_silent_a_second_after_its_last_answer() {
+    fn shard_is_silent_one_second_after_last_response() {
         let at = clock();
-        let mut responses = Answers::none(at(0));
+        let mut responses = ResponseTracker::new(at(0));
         assert!(!responses.is_silent(at(999)));
         assert!(responses.is_silent(at(1_000)));
-        responses.note(node(1), at(1_500));
+        responses.record(node(1), at(1_500));
         assert!(!responses.is_silent(at(2_499)));
     }
 
     #[test]
-    fn a_node_that_answers_other_requests_is_only_busy() {
+    fn responses_to_other_requests_extend_deadline() {
         let at = clock();
-        let mut responses = Answers::none(at(0));
+        let mut responses = ResponseTracker::new(at(0));
         assert_eq!(responses.silent_at(node(1), at(10)), at(3_010));
-        responses.note(node(1), at(2_000));
+        responses.record(node(1), at(2_000));
         assert_eq!(responses.silent_at(node(1), at(10)), at(5_000));
         assert_eq!(responses.silent_at(node(1), at(4_000)), at(7_000));
         assert_eq!(responses.silent_at(node(2), at(10)), at(3_010));
     }
 
     #[test]
-    fn a_node_gets_leaderships_back_after_five_seconds_without_a_fault() {
+    fn node_recovers_after_five_healthy_seconds() {
         let at = clock();
-        let mut recovery = Recovery::default();
-        assert!(!recovery.is_over(node(1), at(9_000)), "nothing is known");
+        let mut tracker = HealthTracker::default();
+        assert!(
+            !tracker.has_recovered(node(1), at(9_000)),
+            "nothing is known"
+        );
         for now_ms in [0, 1_000, 4_000] {
-            recovery.note(node(1), true, at(now_ms));
+            tracker.record(node(1), true, at(now_ms));
         }
-        assert!(!recovery.is_over(node(1), at(4_999)));
-        assert!(recovery.is_over(node(1), at(5_000)));
-        recovery.note(node(1), false, at(6_000));
-        recovery.note(node(1), true, at(7_000));
-        assert!(!recovery.is_over(node(1), at(11_999)));
+        assert!(!tracker.has_recovered(node(1), at(4_999)));
+        assert!(tracker.has_recovered(node(1), at(5_000)));
+        tracker.record(node(1), false, at(6_000));
+        tracker.record(node(1), true, at(7_000));
+        assert!(!tracker.has_recovered(node(1), at(11_999)));
     }
 }

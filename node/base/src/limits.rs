@@ -16,31 +16,31 @@ use tokio::time::{Instant, sleep_until};
 /// A bound that several holders share, and how much of it is taken. Each has at most as much as is still free, so there is always
 /// room for the next.
 #[derive(Clone, Copy, Debug)]
-pub struct Bound {
+pub struct FairShare {
     /// The most that all holders may have together.
     pub max: u64,
     /// What all holders have together.
-    pub taken: u64,
+    pub used: u64,
 }
 
-impl Bound {
+impl FairShare {
     /// Whether `more` still fits.
     #[must_use]
-    pub fn has_room(self, more: u64) -> bool {
-        self.taken.saturating_add(more) <= self.max
+    pub fn has_capacity(self, amount: u64) -> bool {
+        self.used.saturating_add(amount) <= self.max
     }
 
     /// Whether at most an eighth is taken with `more`. Until then no share needs to be counted.
     #[must_use]
-    pub fn is_ample(self, more: u64) -> bool {
-        self.taken.saturating_add(more) <= self.max / 8
+    pub fn is_uncontended(self, amount: u64) -> bool {
+        self.used.saturating_add(amount) <= self.max / 8
     }
 
     /// Whether a holder of `held` may take `more`. A holder of nothing only needs room.
     #[must_use]
-    pub fn allows(self, held: u64, more: u64) -> bool {
-        let free = self.max.saturating_sub(self.taken).saturating_sub(more);
-        held == 0 || held.saturating_add(more) <= free
+    pub fn allows(self, held: u64, amount: u64) -> bool {
+        let free = self.max.saturating_sub(self.used).saturating_sub(amount);
+        held == 0 || held.saturating_add(amount) <= free
     }
 }
 
@@ -49,7 +49,7 @@ impl Bound {
 #[derive(Clone, Copy, Debug)]
 pub struct Quota {
     /// Cost of one unit.
-    pub each: Duration,
+    pub unit_cost: Duration,
     /// Maximum outstanding cost.
     pub burst: Duration,
 }
@@ -58,22 +58,22 @@ impl Quota {
     /// Allows `units` per hour, and `burst` units at once.
     #[must_use]
     pub const fn per_hour(units: u64, burst: u32) -> Self {
-        Self::every(Duration::from_micros(3_600_000_000 / units), burst)
+        Self::with_period(Duration::from_micros(3_600_000_000 / units), burst)
     }
 
     /// Allows one unit per `each`, and `burst` units at once.
     #[must_use]
-    pub const fn every(each: Duration, burst: u32) -> Self {
+    pub const fn with_period(unit_cost: Duration, burst: u32) -> Self {
         Self {
-            each,
-            burst: each.saturating_mul(burst),
+            unit_cost,
+            burst: unit_cost.saturating_mul(burst),
         }
     }
 
     /// Returns the cost of `units`.
     #[must_use]
     pub fn cost(self, units: usize) -> Duration {
-        self.each * u32::try_from(units).unwrap_or(u32::MAX)
+        self.unit_cost * u32::try_from(units).unwrap_or(u32::MAX)
     }
 }
 
@@ -151,19 +151,19 @@ impl<K> Default for KeyedRateLimiter<K> {
 
 impl<K: Eq + Hash> KeyedRateLimiter<K> {
     /// Calls `work` with the state of `key` and the current time.
-    pub fn with<T>(&self, key: K, work: impl FnOnce(&mut Gcra, Instant) -> T) -> T {
-        let (mut all, now) = (self.0.lock(), Instant::now());
-        prune(&mut all, |gcra| !gcra.outstanding(now).is_zero());
-        work(all.entry(key).or_insert(Gcra(now)), now)
+    pub fn with<T>(&self, key: K, f: impl FnOnce(&mut Gcra, Instant) -> T) -> T {
+        let (mut entries, now) = (self.0.lock(), Instant::now());
+        prune(&mut entries, |gcra| !gcra.outstanding(now).is_zero());
+        f(entries.entry(key).or_insert(Gcra(now)), now)
     }
 }
 
 impl KeyedRateLimiter<(u64, u32)> {
     /// Applies a request to the budget that it names.
-    pub fn spend(&self, spend: &Charge) -> ChargeResponse {
-        let [cost, burst] = [spend.cost_us, spend.burst_us].map(Duration::from_micros);
-        let wait = self.with((spend.payer, spend.budget), |gcra, now| {
-            match spend.mode() {
+    pub fn handle_charge(&self, request: &Charge) -> ChargeResponse {
+        let [cost, burst] = [request.cost_us, request.burst_us].map(Duration::from_micros);
+        let wait = self.with((request.payer, request.budget), |gcra, now| {
+            match request.mode() {
                 Mode::Try => gcra.try_charge(now, cost, burst).err().unwrap_or_default(),
                 Mode::Force => {
                     gcra.charge(now, cost);
@@ -193,26 +193,26 @@ impl<const PERMITS: usize> KeyedSemaphore<PERMITS> {
     }
 
     fn semaphore(&self, key: u64) -> Arc<Semaphore> {
-        let mut all = self.0.lock();
-        if let Some(semaphore) = all.get(&key).and_then(Weak::upgrade) {
+        let mut entries = self.0.lock();
+        if let Some(semaphore) = entries.get(&key).and_then(Weak::upgrade) {
             return semaphore;
         }
-        prune(&mut all, |semaphore| semaphore.strong_count() > 0);
+        prune(&mut entries, |semaphore| semaphore.strong_count() > 0);
         let semaphore = Arc::new(Semaphore::new(PERMITS));
-        all.insert(key, Arc::downgrade(&semaphore));
+        entries.insert(key, Arc::downgrade(&semaphore));
         semaphore
     }
 }
 
 /// A rate of bytes for work that can wait, such as uploads.
 #[derive(Debug)]
-pub struct Pace {
+pub struct ByteThrottle {
     bytes_per_second: AtomicU64,
     /// The lock queues the callers. There is no burst, so unused time gives no credit.
     gcra: tokio::sync::Mutex<Gcra>,
 }
 
-impl Pace {
+impl ByteThrottle {
     /// Allows so much to all callers together.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> Self {
@@ -223,7 +223,7 @@ impl Pace {
     }
 
     /// Changes the rate.
-    pub fn set(&self, bytes_per_second: u64) {
+    pub fn set_rate(&self, bytes_per_second: u64) {
         self.bytes_per_second
             .store(bytes_per_second.max(1), Ordering::Relaxed);
     }
@@ -234,19 +234,19 @@ impl Pace {
 
     /// A separate rate for work that timed out `attempts` times. Each time-out doubles the rate.
     #[must_use]
-    pub fn hurried(&self, attempts: u32) -> Self {
-        let times = 1_u64.checked_shl(attempts).unwrap_or(u64::MAX);
-        Self::new(self.rate().saturating_mul(times))
+    pub fn for_retry(&self, attempts: u32) -> Self {
+        let factor = 1_u64.checked_shl(attempts).unwrap_or(u64::MAX);
+        Self::new(self.rate().saturating_mul(factor))
     }
 
     /// Returns when `bytes` more may be sent, or taken.
     pub async fn wait(&self, bytes: usize) {
-        let takes = Duration::from_secs_f64(bytes as f64 / self.rate() as f64);
+        let cost = Duration::from_secs_f64(bytes as f64 / self.rate() as f64);
         let mut gcra = self.gcra.lock().await;
         let now = Instant::now();
         // A caller that gives up here takes nothing from the others.
         sleep_until(now + gcra.outstanding(now)).await;
-        gcra.charge(now, takes);
+        gcra.charge(now, cost);
     }
 }
 
@@ -255,46 +255,50 @@ mod tests {
     use super::*;
 
     /// Takes one unit after the other until one is rejected. Returns their number.
-    fn fill(bound: &mut Bound) -> u64 {
+    fn fill(share: &mut FairShare) -> u64 {
         let mut held = 0;
-        while bound.has_room(1) && bound.allows(held, 1) {
+        while share.has_capacity(1) && share.allows(held, 1) {
             held += 1;
-            bound.taken += 1;
+            share.used += 1;
         }
         held
     }
 
     #[test]
-    fn each_holder_leaves_as_much_as_it_has() {
-        let mut bound = Bound { max: 100, taken: 0 };
-        let shares: Vec<u64> = (0..9).map(|_| fill(&mut bound)).collect();
+    fn each_holder_gets_half_of_remaining_capacity() {
+        let mut share = FairShare { max: 100, used: 0 };
+        let shares: Vec<u64> = (0..9).map(|_| fill(&mut share)).collect();
         assert_eq!(shares, [50, 25, 12, 6, 3, 2, 1, 1, 0]);
-        assert!(!bound.has_room(1));
+        assert!(!share.has_capacity(1));
     }
 
     #[test]
-    fn a_holder_of_nothing_only_needs_room() {
-        let bound = Bound { max: 10, taken: 4 };
-        assert!(bound.has_room(6) && bound.allows(0, 6));
-        assert!(!bound.has_room(7));
-        assert!(bound.allows(1, 2) && !bound.allows(1, 3));
+    fn new_holder_only_needs_free_capacity() {
+        let share = FairShare { max: 10, used: 4 };
+        assert!(share.has_capacity(6) && share.allows(0, 6));
+        assert!(!share.has_capacity(7));
+        assert!(share.allows(1, 2) && !share.allows(1, 3));
     }
 
     #[test]
-    fn nothing_is_counted_up_to_an_eighth() {
-        let bound = Bound { max: 16, taken: 1 };
-        assert!(bound.is_ample(1) && !bound.is_ample(2));
-        assert!(!Bound { max: 7, taken: 0 }.is_ample(1));
+    fn uncontended_up_to_one_eighth() {
+        let share = FairShare { max: 16, used: 1 };
+        assert!(share.is_uncontended(1) && !share.is_uncontended(2));
+        assert!(!FairShare { max: 7, used: 0 }.is_uncontended(1));
     }
 
-    fn take<K: Eq + Hash>(of: &KeyedRateLimiter<K>, key: K, quota: Quota) -> Result<(), Duration> {
-        of.with(key, |gcra, now| {
-            gcra.try_charge(now, quota.each, quota.burst)
+    fn try_acquire<K: Eq + Hash>(
+        limiter: &KeyedRateLimiter<K>,
+        key: K,
+        quota: Quota,
+    ) -> Result<(), Duration> {
+        limiter.with(key, |gcra, now| {
+            gcra.try_charge(now, quota.unit_cost, quota.burst)
         })
     }
 
     #[test]
-    fn a_refund_fills_a_budget_at_most() {
+    fn refund_cannot_overfill_budget() {
         let [now, second] = [100, 1].map(Duration::from_secs);
         let mut gcra = Gcra(Duration::ZERO);
         gcra.charge(now, 3 * second);
@@ -306,70 +310,70 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_quota_refills_one_unit_at_a_time() {
+    async fn quota_refills_one_unit_at_a_time() {
         const MINUTE: Duration = Duration::from_secs(60);
         let (limiter, quota) = (KeyedRateLimiter::default(), Quota::per_hour(60, 3));
         for _ in 0..3 {
-            assert_eq!(take(&limiter, "ann", quota), Ok(()));
+            assert_eq!(try_acquire(&limiter, "ann", quota), Ok(()));
         }
-        assert_eq!(take(&limiter, "ann", quota), Err(MINUTE));
-        assert_eq!(take(&limiter, "bob", quota), Ok(()));
+        assert_eq!(try_acquire(&limiter, "ann", quota), Err(MINUTE));
+        assert_eq!(try_acquire(&limiter, "bob", quota), Ok(()));
         tokio::time::advance(MINUTE).await;
-        assert_eq!(take(&limiter, "ann", quota), Ok(()));
-        assert_eq!(take(&limiter, "ann", quota), Err(MINUTE));
+        assert_eq!(try_acquire(&limiter, "ann", quota), Ok(()));
+        assert_eq!(try_acquire(&limiter, "ann", quota), Err(MINUTE));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn those_who_have_nothing_outstanding_are_forgotten() {
+    async fn prunes_keys_with_full_budget() {
         let (limiter, quota) = (KeyedRateLimiter::default(), Quota::per_hour(3_600, 1));
         for number in 0..20_000 {
-            assert_eq!(take(&limiter, number, quota), Ok(()));
+            assert_eq!(try_acquire(&limiter, number, quota), Ok(()));
             if number % 1_000 == 0 {
-                tokio::time::advance(quota.each).await;
+                tokio::time::advance(quota.unit_cost).await;
             }
         }
         assert!(limiter.0.lock().len() < 5_000);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn two_senders_share_one_rate() {
-        let pace = Pace::new(1_000);
-        let began = Instant::now();
+    async fn concurrent_senders_share_one_rate() {
+        let throttle = ByteThrottle::new(1_000);
+        let start = Instant::now();
         let send = async || {
             for _ in 0..50 {
-                pace.wait(100).await;
+                throttle.wait(100).await;
             }
         };
         tokio::join!(send(), send());
         // The first of the hundred parts is sent at once.
-        let took = began.elapsed();
+        let elapsed = start.elapsed();
         assert!(
-            (Duration::from_millis(9_900)..Duration::from_secs(10)).contains(&took),
-            "{took:?}"
+            (Duration::from_millis(9_900)..Duration::from_secs(10)).contains(&elapsed),
+            "{elapsed:?}"
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_saves_nothing_up() {
-        let pace = Pace::new(1_000);
-        pace.wait(1_000).await;
+    async fn idle_time_earns_no_credit() {
+        let throttle = ByteThrottle::new(1_000);
+        throttle.wait(1_000).await;
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let began = Instant::now();
+        let start = Instant::now();
         for _ in 0..3 {
-            pace.wait(1_000).await;
+            throttle.wait(1_000).await;
         }
-        assert!(began.elapsed() >= Duration::from_secs(2));
+        assert!(start.elapsed() >= Duration::from_secs(2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cancelled_wait_uses_none_of_the_pace() {
-        let pace = Pace::new(1_000);
-        pace.wait(1_000).await;
-        let within = Duration::from_millis(500);
+    async fn canceled_wait_is_not_charged() {
+        let throttle = ByteThrottle::new(1_000);
+        throttle.wait(1_000).await;
+        let timeout = Duration::from_millis(500);
         for _ in 0..100 {
-            drop(tokio::time::timeout(within / 100, pace.wait(1_000)).await);
+            drop(tokio::time::timeout(timeout / 100, throttle.wait(1_000)).await);
         }
-        let waited = tokio::time::timeout(within, pace.wait(1_000)).await;
-        assert!(waited.is_ok());
+        let result = tokio::time::timeout(timeout, throttle.wait(1_000)).await;
+        assert!(result.is_ok());
     }
 }

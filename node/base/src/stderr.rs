@@ -17,11 +17,11 @@ use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuar
 /// Log lines that wait for the reader of standard error. Further lines are dropped and counted.
 const LINES_MAX: usize = 8192;
 /// Time limit for writing the remaining lines when the process exits.
-const EXIT_FLUSH_WITHIN: Duration = Duration::from_secs(2);
+const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for writing a panic message. It is short because the process usually continues.
-const PANIC_FLUSH_WITHIN: Duration = Duration::from_millis(100);
+const PANIC_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Interval between checks whether a flush is complete.
-const FLUSH_POLL: Duration = Duration::from_millis(1);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
@@ -63,7 +63,7 @@ pub fn write_line(line: &str) {
 /// Waits until the queued lines are written, for at most 2 s. Call it before the process exits.
 pub fn flush() {
     if let Some(queue) = queue() {
-        queue.wait_until_written(EXIT_FLUSH_WITHIN);
+        queue.wait_until_written(EXIT_FLUSH_TIMEOUT);
     }
 }
 
@@ -74,7 +74,7 @@ impl Queue {
             .lossy(true)
             .buffered_lines_limit(lines_max)
             .thread_name("stderr")
-            .finish(Counted(writer, Arc::clone(&progress)));
+            .finish(CountingWriter(writer, Arc::clone(&progress)));
         Self {
             sender,
             submitted: AtomicU64::new(0),
@@ -103,10 +103,10 @@ impl Queue {
         drop(self.sender.clone().write(line));
     }
 
-    fn wait_until_written(&self, limit: Duration) {
+    fn wait_until_written(&self, timeout: Duration) {
         let started = Instant::now();
-        while self.pending_lines() > 0 && started.elapsed() < limit {
-            thread::sleep(FLUSH_POLL);
+        while self.pending_lines() > 0 && started.elapsed() < timeout {
+            thread::sleep(FLUSH_POLL_INTERVAL);
         }
     }
 }
@@ -130,9 +130,9 @@ struct Progress {
 }
 
 /// Counts the outcome of each line, because `tracing-appender` ignores write errors.
-struct Counted<W>(W, Arc<Progress>);
+struct CountingWriter<W>(W, Arc<Progress>);
 
-impl<W: Write> Write for Counted<W> {
+impl<W: Write> Write for CountingWriter<W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let Self(writer, progress) = self;
         let counter = match writer.write_all(line) {
@@ -159,7 +159,7 @@ fn report_panic(info: &PanicHookInfo<'_>) {
     }
     write_line(&text);
     if let Some(queue) = queue() {
-        queue.wait_until_written(PANIC_FLUSH_WITHIN);
+        queue.wait_until_written(PANIC_FLUSH_TIMEOUT);
     }
 }
 
@@ -169,10 +169,10 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_stalled_reader_blocks_nobody_and_lost_lines_are_counted() -> io::Result<()> {
+    fn stalled_reader_drops_and_counts_lines_without_blocking() -> io::Result<()> {
         /// Far more than the pipe and the queue hold.
         const LINES: u64 = 4096;
         const LINE: [u8; 1024] = [b'\n'; 1024];
@@ -181,20 +181,20 @@ mod tests {
         for _ in 0..LINES {
             queue.push(&LINE);
         }
-        queue.wait_until_written(FLUSH_POLL);
+        queue.wait_until_written(FLUSH_POLL_INTERVAL);
         let dropped = queue.dropped_lines();
         assert!(dropped > 0);
 
-        let read = thread::spawn(move || {
+        let reader_thread = thread::spawn(move || {
             let mut bytes = Vec::new();
             reader.read_to_end(&mut bytes).map(|_| bytes)
         });
-        queue.wait_until_written(LONG);
+        queue.wait_until_written(TEST_TIMEOUT);
         queue.push(b"last");
-        queue.wait_until_written(LONG);
+        queue.wait_until_written(TEST_TIMEOUT);
         assert_eq!(queue.pending_lines(), 0);
         drop(queue);
-        let bytes = read.join().expect("the reader does not panic")?;
+        let bytes = reader_thread.join().expect("the reader does not panic")?;
         assert!(bytes.ends_with(b"last"));
         assert_eq!((bytes.len() / LINE.len()) as u64 + dropped, LINES);
         Ok(())
@@ -204,7 +204,7 @@ mod tests {
     fn failed_writes_count_as_dropped() -> io::Result<()> {
         let queue = Queue::new(std::fs::File::create("/dev/full")?, 4);
         queue.push(b"lost\n");
-        queue.wait_until_written(LONG);
+        queue.wait_until_written(TEST_TIMEOUT);
         assert_eq!((queue.pending_lines(), queue.dropped_lines()), (0, 1));
         Ok(())
     }

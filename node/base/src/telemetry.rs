@@ -26,10 +26,10 @@ pub enum Error {
     Filter(#[from] tracing_subscriber::filter::ParseError),
     /// Another subscriber is already installed.
     #[error("the events of this process already go to another subscriber: {0}")]
-    Taken(#[from] TryInitError),
+    AlreadyInitialized(#[from] TryInitError),
     /// The subscriber is gone.
     #[error("log.filter cannot be changed: {0}")]
-    Gone(#[from] reload::Error),
+    Reload(#[from] reload::Error),
 }
 
 /// Decides which events are logged.
@@ -50,7 +50,7 @@ impl Filter {
 /// # Errors
 /// [`Error::Filter`] for a config error, [`Error::Taken`] the second time.
 pub fn init(log: &Log) -> Result<Filter, Error> {
-    let (subscriber, filter) = subscriber(log, stderr::start)?;
+    let (subscriber, filter) = build_subscriber(log, stderr::start)?;
     // Installs the panic hook now, also if the filter lets no event through.
     stderr::start();
     subscriber.try_init()?;
@@ -60,12 +60,12 @@ pub fn init(log: &Log) -> Result<Filter, Error> {
 /// Limits log lines about events that a client can cause at any rate. The first event is logged at once. After it there
 /// is at most one line every [`Throttle::INTERVAL`], with the number of events since the last line.
 #[derive(Debug)]
-pub struct Throttle(Mutex<Unsaid>);
+pub struct Throttle(Mutex<ThrottleState>);
 
 #[derive(Debug)]
-struct Unsaid {
-    times: u64,
-    said_at: Option<Instant>,
+struct ThrottleState {
+    pending: u64,
+    last_logged: Option<Instant>,
 }
 
 impl Throttle {
@@ -75,29 +75,29 @@ impl Throttle {
     /// A throttle without events.
     #[must_use]
     pub const fn new() -> Self {
-        Self(Mutex::new(Unsaid {
-            times: 0,
-            said_at: None,
+        Self(Mutex::new(ThrottleState {
+            pending: 0,
+            last_logged: None,
         }))
     }
 
     /// Counts an event. When a line is due, returns the number of events for it.
-    pub fn count(&self) -> Option<u64> {
-        self.0.lock().times += 1;
-        self.due()
+    pub fn record(&self) -> Option<u64> {
+        self.0.lock().pending += 1;
+        self.take_due()
     }
 
     /// The same without a new event, so that the last events are logged too.
-    pub fn due(&self) -> Option<u64> {
-        let mut unsaid = self.0.lock();
-        let is_early = unsaid
-            .said_at
-            .is_some_and(|said_at| said_at.elapsed() < Self::INTERVAL);
-        if unsaid.times == 0 || is_early {
+    pub fn take_due(&self) -> Option<u64> {
+        let mut state = self.0.lock();
+        let is_too_soon = state
+            .last_logged
+            .is_some_and(|last_logged| last_logged.elapsed() < Self::INTERVAL);
+        if state.pending == 0 || is_too_soon {
             return None;
         }
-        unsaid.said_at = Some(Instant::now());
-        Some(std::mem::take(&mut unsaid.times))
+        state.last_logged = Some(Instant::now());
+        Some(std::mem::take(&mut state.pending))
     }
 }
 
@@ -109,7 +109,7 @@ impl Default for Throttle {
 
 type Subscriber = Box<dyn tracing::Subscriber + Send + Sync>;
 
-fn subscriber<W>(log: &Log, writer: W) -> Result<(Subscriber, Filter), Error>
+fn build_subscriber<W>(log: &Log, writer: W) -> Result<(Subscriber, Filter), Error>
 where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
@@ -143,14 +143,14 @@ mod tests {
         }
     }
 
-    fn written(filter: &str, format: LogFormat) -> String {
+    fn capture_logs(filter: &str, format: LogFormat) -> String {
         let buffer = Buffer::default();
         let writer = buffer.clone();
         let log = Log {
             filter: filter.to_owned(),
             format,
         };
-        let (subscriber, _) = subscriber(&log, move || writer.clone()).expect("a filter");
+        let (subscriber, _) = build_subscriber(&log, move || writer.clone()).expect("a filter");
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!(shard = 3, "leader elected");
             tracing::debug!("traffic");
@@ -160,35 +160,35 @@ mod tests {
     }
 
     #[test]
-    fn text_and_json_hold_the_same_event() {
-        let text = written("info", LogFormat::Text);
+    fn text_and_json_formats_contain_same_event() {
+        let text = capture_logs("info", LogFormat::Text);
         assert!(
             text.contains("leader elected") && text.contains("shard=3"),
             "{text}"
         );
         let json: serde_json::Value =
-            serde_json::from_str(&written("info", LogFormat::Json)).expect("one object");
+            serde_json::from_str(&capture_logs("info", LogFormat::Json)).expect("one object");
         assert_eq!(json["message"], "leader elected");
         assert_eq!(json["shard"], 3);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_throttle_says_the_first_at_once_and_counts_the_others() {
+    async fn throttle_logs_first_event_and_aggregates_the_rest() {
         let throttle = Throttle::new();
-        assert_eq!(throttle.due(), None);
-        assert_eq!(throttle.count(), Some(1));
-        assert_eq!((throttle.count(), throttle.count()), (None, None));
+        assert_eq!(throttle.take_due(), None);
+        assert_eq!(throttle.record(), Some(1));
+        assert_eq!((throttle.record(), throttle.record()), (None, None));
         tokio::time::advance(Throttle::INTERVAL).await;
-        assert_eq!(throttle.due(), Some(2));
-        assert_eq!((throttle.due(), throttle.count()), (None, None));
+        assert_eq!(throttle.take_due(), Some(2));
+        assert_eq!((throttle.take_due(), throttle.record()), (None, None));
         tokio::time::advance(Throttle::INTERVAL).await;
-        assert_eq!(throttle.count(), Some(2));
+        assert_eq!(throttle.record(), Some(2));
     }
 
     #[test]
-    fn the_filter_decides() {
-        assert!(!written("info", LogFormat::Text).contains("traffic"));
-        assert!(written("debug", LogFormat::Text).contains("traffic"));
+    fn filter_selects_events() {
+        assert!(!capture_logs("info", LogFormat::Text).contains("traffic"));
+        assert!(capture_logs("debug", LogFormat::Text).contains("traffic"));
         let log = Log {
             filter: "a=b=c".to_owned(),
             ..Log::default()

@@ -19,20 +19,20 @@ pub const MESSAGE_ID_BYTES_MAX: usize = 64;
 pub const DEVICE_NAME_BYTES_MAX: usize = 64;
 
 /// The names of the accounts that nodes send test messages with begin like this.
-pub const CANARY: &str = "canary-";
+pub const CANARY_PREFIX: &str = "canary-";
 
 /// The addresses of groups begin like this. No account has such an id.
-pub const GROUP: &str = "group.";
+pub const GROUP_PREFIX: &str = "group.";
 
 /// The accounts of the app's own users begin like this ([`app_ids`](crate::app_ids)).
-pub const APP_USER: &str = "user.";
+pub const APP_USER_PREFIX: &str = "user.";
 
 /// The addresses of the app's own groups begin like this. Only services make such groups.
-pub const APP_GROUP: &str = "group.app.";
+pub const APP_GROUP_PREFIX: &str = "group.app.";
 
 /// What is wrong with an identifier from outside.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum Invalid {
+pub enum InvalidId {
     /// Neither a phone number nor a service name.
     #[error(
         "a user is a phone number like +4915112345678 or a name of a-z, 0-9, '.', '_', '-' (at most 64)"
@@ -54,22 +54,22 @@ impl UserId {
     ///
     /// # Errors
     /// [`Invalid::User`] if it is neither a phone number nor a service name.
-    pub fn parse(text: &str) -> Result<Self, Invalid> {
+    pub fn parse(text: &str) -> Result<Self, InvalidId> {
         let valid = Self::is_valid(text);
-        valid.then(|| Self(text.to_owned())).ok_or(Invalid::User)
+        valid.then(|| Self(text.to_owned())).ok_or(InvalidId::User)
     }
 
     /// Whether this is the address of a group.
     #[must_use]
     pub fn is_group(text: &str) -> bool {
-        text.starts_with(GROUP)
+        text.starts_with(GROUP_PREFIX)
     }
 
     /// Whether this is the name of a service: neither a person nor a group.
     #[must_use]
     pub fn is_service(text: &str) -> bool {
-        let others = ["+", APP_USER, GROUP];
-        Self::is_valid(text) && !others.iter().any(|other| text.starts_with(other))
+        let prefixes = ["+", APP_USER_PREFIX, GROUP_PREFIX];
+        Self::is_valid(text) && !prefixes.iter().any(|prefix| text.starts_with(prefix))
     }
 
     /// Whether [`UserId::parse`] accepts it.
@@ -108,9 +108,9 @@ impl fmt::Display for UserId {
 ///
 /// # Errors
 /// [`Invalid::MessageId`] if it is empty, over [`MESSAGE_ID_BYTES_MAX`] or holds a NUL byte.
-pub fn check_message_id(id: &str) -> Result<(), Invalid> {
+pub fn validate_message_id(id: &str) -> Result<(), InvalidId> {
     let valid = (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains('\0');
-    valid.then_some(()).ok_or(Invalid::MessageId)
+    valid.then_some(()).ok_or(InvalidId::MessageId)
 }
 
 /// Checks the name of a device.
@@ -118,13 +118,13 @@ pub fn check_message_id(id: &str) -> Result<(), Invalid> {
 /// # Errors
 /// [`Invalid::DeviceName`] if it is empty, over [`DEVICE_NAME_BYTES_MAX`], begins with a dot or holds anything but ASCII
 /// letters and digits, `.`, `_` and `-`.
-pub fn check_device_name(name: &str) -> Result<(), Invalid> {
+pub fn validate_device_name(name: &str) -> Result<(), InvalidId> {
     let valid = (1..=DEVICE_NAME_BYTES_MAX).contains(&name.len())
         && name
             .bytes()
             .all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
         && !name.starts_with('.');
-    valid.then_some(()).ok_or(Invalid::DeviceName)
+    valid.then_some(()).ok_or(InvalidId::DeviceName)
 }
 
 /// One client installation of a user; numbered from 1 within the account and never reused.
@@ -140,26 +140,26 @@ impl ShardId {
     pub const META: Self = Self(u32::MAX);
 
     /// Set in the name of an outbox for copies. No user shard has such a high number.
-    const COPIES: u32 = 1 << 31;
+    const COPY_OUTBOX_BIT: u32 = 1 << 31;
 
     /// The name of the outbox that holds copies of messages for this shard, or from it. The shard's own id names the outbox that
     /// holds receipts. The two are numbered, sent and bounded separately, so copies that wait never delay receipts.
     #[must_use]
-    pub fn copies(self) -> Self {
-        Self(self.0 | Self::COPIES)
+    pub fn copy_outbox(self) -> Self {
+        Self(self.0 | Self::COPY_OUTBOX_BIT)
     }
 
     /// Whether this names an outbox for copies.
     #[must_use]
-    pub fn is_for_copies(self) -> bool {
-        self.0 & Self::COPIES != 0 && self != Self::META
+    pub fn is_copy_outbox(self) -> bool {
+        self.0 & Self::COPY_OUTBOX_BIT != 0 && self != Self::META
     }
 
     /// The shard of an outbox.
     #[must_use]
     pub fn of_outbox(outbox: Self) -> Self {
-        if outbox.is_for_copies() {
-            Self(outbox.0 & !Self::COPIES)
+        if outbox.is_copy_outbox() {
+            Self(outbox.0 & !Self::COPY_OUTBOX_BIT)
         } else {
             outbox
         }
@@ -213,19 +213,19 @@ pub struct ReplicaId(pub u64);
 
 impl ReplicaId {
     /// The distance from a replica's id to that of its successor. The meta shard assigns lower ids.
-    const SUCCESSION: u64 = 1 << 48;
+    const SUCCESSOR_OFFSET: u64 = 1 << 48;
 
     /// The replica that continues with the data of this one after a recovery. The meta shard cannot assign its id, because it may be
     /// the shard that is recovered.
     #[must_use]
     pub fn successor(self) -> Self {
-        Self(self.0 + Self::SUCCESSION)
+        Self(self.0 + Self::SUCCESSOR_OFFSET)
     }
 
     /// Whether this replica is a later successor of the other one.
     #[must_use]
-    pub fn succeeds(self, other: Self) -> bool {
-        self > other && (self.0 - other.0).is_multiple_of(Self::SUCCESSION)
+    pub fn is_successor_of(self, other: Self) -> bool {
+        self > other && (self.0 - other.0).is_multiple_of(Self::SUCCESSOR_OFFSET)
     }
 }
 
@@ -256,10 +256,10 @@ impl NodeId {
     ///
     /// # Errors
     /// [`Invalid::Node`] if it is not a UUID.
-    pub fn parse(text: &str) -> Result<Self, Invalid> {
+    pub fn parse(text: &str) -> Result<Self, InvalidId> {
         uuid::Uuid::parse_str(text)
             .map(Self)
-            .map_err(|_| Invalid::Node)
+            .map_err(|_| InvalidId::Node)
     }
 
     /// The 16 bytes of the id.
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_phones_or_service_names() {
+    fn user_ids_are_phone_numbers_or_service_names() {
         for good in ["+4915112345678", "+1234567", "billing", "a", "news.de_1-x"] {
             assert!(UserId::parse(good).is_ok(), "{good}");
         }
@@ -296,7 +296,7 @@ mod tests {
             "ä",
             "a\0",
         ] {
-            assert_eq!(UserId::parse(bad), Err(Invalid::User), "{bad}");
+            assert_eq!(UserId::parse(bad), Err(InvalidId::User), "{bad}");
         }
     }
 

@@ -18,13 +18,13 @@ pub const FEATURE_LEVEL: u32 = 1;
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 
 /// The protocol version between nodes, sent when a link is opened.
-pub const PEER_WIRE: u32 = 1;
+pub const PEER_WIRE_VERSION: u32 = 1;
 
 /// The oldest protocol version between nodes that this build understands.
-pub const PEER_WIRE_MIN: u32 = 1;
+pub const PEER_WIRE_VERSION_MIN: u32 = 1;
 
 /// The client API: the number in the package name `roost.v1`.
-pub const CLIENT_WIRE: u32 = 1;
+pub const CLIENT_WIRE_VERSION: u32 = 1;
 
 /// The newest feature level of this process: [`FEATURE_LEVEL`], unless a test lets it pretend to be a later program.
 #[must_use]
@@ -34,7 +34,7 @@ pub fn feature_level() -> u32 {
 
 /// Whether this build applies commands of a level.
 #[must_use]
-pub fn understands(level: u32) -> bool {
+pub fn supports_level(level: u32) -> bool {
     (FEATURE_LEVEL_MIN..=feature_level()).contains(&level)
 }
 
@@ -42,7 +42,7 @@ pub fn understands(level: u32) -> bool {
 ///
 /// # Errors
 /// The reason, for the operator.
-pub fn check_active(active: u32, min: u32, max: u32) -> Result<(), String> {
+pub fn check_active_level(active: u32, min: u32, max: u32) -> Result<(), String> {
     let advice = match active {
         0 if min > 0 => {
             "its data is from before the first release, so begin with an empty data directory"
@@ -73,7 +73,7 @@ pub fn check_levels(min: u32, max: u32) -> Result<(), String> {
 
 /// Adds the feature levels of this build to a node's record.
 #[must_use]
-pub fn announced(record: NodeRecord) -> NodeRecord {
+pub fn with_feature_levels(record: NodeRecord) -> NodeRecord {
     NodeRecord {
         feature_level_min: FEATURE_LEVEL_MIN,
         feature_level: feature_level(),
@@ -86,18 +86,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_that_do_not_meet_are_rejected() {
+    fn rejects_disjoint_level_ranges() {
         assert_eq!(check_levels(FEATURE_LEVEL, FEATURE_LEVEL + 1), Ok(()));
         assert_eq!(check_levels(0, FEATURE_LEVEL_MIN), Ok(()));
         for (min, max) in [(FEATURE_LEVEL + 1, FEATURE_LEVEL + 2), (0, 0)] {
-            let rejected = check_levels(min, max).expect_err("nothing in common");
-            assert!(rejected.contains(&format!("{min} to {max}")), "{rejected}");
+            let error = check_levels(min, max).expect_err("nothing in common");
+            assert!(error.contains(&format!("{min} to {max}")), "{error}");
         }
     }
 
     #[test]
-    fn commands_of_a_newer_level_are_not_understood() {
-        assert!(understands(FEATURE_LEVEL));
-        assert!(!understands(FEATURE_LEVEL + 1) && !understands(FEATURE_LEVEL_MIN - 1));
+    fn levels_outside_range_are_unsupported() {
+        assert!(supports_level(FEATURE_LEVEL));
+        assert!(!supports_level(FEATURE_LEVEL + 1) && !supports_level(FEATURE_LEVEL_MIN - 1));
     }
 }

@@ -10,7 +10,7 @@ use roost_proto::admin::ExportedRow;
 
 use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::printable;
+use crate::output::sanitize;
 use crate::service_account;
 
 #[derive(Debug, clap::Args)]
@@ -108,9 +108,11 @@ async fn add(
     let dir = server.credentials_dir()?;
     let admin = admin.admin(server)?;
     // The key is on disk before the server knows of it. If anything fails from here on, the same command adds the same device.
-    let new = NewDevice::begin(&dir, user, device_name)?;
-    let added = admin.add_device(user, device_name, new.key()).await?;
-    let (credentials, path) = new.finish(added.device)?;
+    let new_device = NewDevice::begin(&dir, user, device_name)?;
+    let added = admin
+        .add_device(user, device_name, new_device.key())
+        .await?;
+    let (credentials, path) = new_device.finish(added.device)?;
     let mut out = std::io::stdout().lock();
     if print {
         writeln!(out, "{}", serde_json::json!(credentials))?;
@@ -139,7 +141,7 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
             let devices: Vec<String> = account
                 .devices
                 .iter()
-                .map(|device| format!("{} ({})", printable(&device.name), device.device))
+                .map(|device| format!("{} ({})", sanitize(&device.name), device.device))
                 .collect();
             let log_name = if log_names {
                 format!(" {}", account.audit_id)
@@ -149,7 +151,7 @@ async fn list(log_names: bool, admin: &AdminArgs, server: &ServerArgs) -> Result
             written = writeln!(
                 out,
                 "{}{log_name}  devices: {}  waiting: {} messages, {} bytes",
-                printable(&account.user),
+                sanitize(&account.user),
                 if devices.is_empty() {
                     "none".to_owned()
                 } else {
@@ -181,14 +183,14 @@ async fn remove(
     // The credentials may belong to another cluster and be the only key to a device there.
     if let Err(AdminError::Rejected(rejection)) = &removed
         && rejection.code == Code::NotFound
-        && !Credentials::devices(&dir, user)?.is_empty()
+        && !Credentials::list_devices(&dir, user)?.is_empty()
     {
-        let theirs = dir.join(user);
+        let credentials_path = dir.join(user);
         return Err(Failure::new(
             Exit::Rejected,
             format!(
                 "{rejection}; the credentials in {} belong to another cluster: delete them if that cluster no longer exists",
-                theirs.display()
+                credentials_path.display()
             ),
         ));
     }
@@ -197,8 +199,8 @@ async fn remove(
         Some(device) => Credentials::remove(&dir, user, device)?,
         None => Credentials::remove_all(&dir, user)?,
     }
-    let what = device.map_or_else(|| user.to_owned(), |device| format!("{user}/{device}"));
-    writeln!(std::io::stdout(), "removed {what}")?;
+    let target = device.map_or_else(|| user.to_owned(), |device| format!("{user}/{device}"));
+    writeln!(std::io::stdout(), "removed {target}")?;
     Ok(Exit::Done)
 }
 
@@ -212,8 +214,8 @@ async fn suspend(
         .admin(server)?
         .suspend_account(user, suspended)
         .await?;
-    let done = if suspended { "suspended" } else { "resumed" };
-    writeln!(std::io::stdout(), "{done} {user}")?;
+    let verb = if suspended { "suspended" } else { "resumed" };
+    writeln!(std::io::stdout(), "{verb} {user}")?;
     Ok(Exit::Done)
 }
 

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use roost_base::types::UserId;
 
-use crate::connection_args::{ServerArgs, Who, parse_user};
+use crate::connection_args::{Identity, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};
 
 #[derive(Debug, clap::Args)]
@@ -14,7 +14,7 @@ prints the blocked users, one per line.")]
 pub(crate) struct Args {
     /// Your account. DEVICE may be left out if the account has only one device here.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    by: Who,
+    by: Identity,
     /// The user to block.
     #[arg(value_name = "USER", value_parser = parse_user)]
     user: Option<UserId>,
@@ -24,14 +24,14 @@ pub(crate) struct Args {
 pub(crate) struct UnblockArgs {
     /// Your account. DEVICE may be left out if the account has only one device here.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    by: Who,
+    by: Identity,
     /// The blocked user. Messages that were dropped do not come back.
     #[arg(value_name = "USER", value_parser = parse_user)]
     user: UserId,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
-    let account = server.own_account(&args.by)?;
+    let account = server.account_client(&args.by)?;
     let mut out = std::io::stdout();
     if let Some(user) = args.user {
         account.set_blocked(user.as_str(), true).await?;
@@ -45,7 +45,7 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 pub(crate) async fn unblock(args: UnblockArgs, server: &ServerArgs) -> Result<Exit, Failure> {
-    let account = server.own_account(&args.by)?;
+    let account = server.account_client(&args.by)?;
     account.set_blocked(args.user.as_str(), false).await?;
     writeln!(std::io::stdout(), "unblocked {}", args.user)?;
     Ok(Exit::Done)

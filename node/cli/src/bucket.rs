@@ -12,7 +12,7 @@ use roost_messaging::media::{Bucket, Usage};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::output::time;
+use crate::output::format_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -49,58 +49,64 @@ struct Target {
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     let (Action::List(target) | Action::Delete { target, .. }) = &args.action;
-    let own = target.admin.admin(server)?.status().await?.cluster_id;
+    let own_cluster_id = target.admin.admin(server)?.status().await?.cluster_id;
     let settings = config::Media {
         bucket: target.url.clone(),
         ..config::Media::default()
     };
     let bucket = Bucket::open(&settings).ok().flatten();
     let bucket = bucket.ok_or_else(|| Failure::usage("expected a URL like s3://bucket/files"))?;
-    let failed = |error| Failure::new(Exit::Unavailable, format!("the bucket has failed: {error}"));
-    let clusters = bucket.usage().await.map_err(failed)?;
+    let to_failure =
+        |error| Failure::new(Exit::Unavailable, format!("the bucket has failed: {error}"));
+    let clusters = bucket.usage().await.map_err(to_failure)?;
     let Action::Delete {
         cluster, dry_run, ..
     } = &args.action
     else {
         for (id, usage) in &clusters {
-            let mark = if *id == own { " (this cluster)" } else { "" };
-            writeln!(stdout(), "{id}{mark}: {}", describe(usage))?;
+            let suffix = if *id == own_cluster_id {
+                " (this cluster)"
+            } else {
+                ""
+            };
+            writeln!(stdout(), "{id}{suffix}: {}", format_usage(usage))?;
         }
         if clusters.is_empty() {
             eprintln!("no cluster has files at {}", target.url);
         }
         return Ok(Exit::Done);
     };
-    let reject = |why: &str| Failure::new(Exit::Rejected, format!("nothing is deleted: {why}"));
+    let reject =
+        |reason: &str| Failure::new(Exit::Rejected, format!("nothing is deleted: {reason}"));
     let usage = clusters.get(cluster);
     let usage = usage.ok_or_else(|| reject("no cluster of this id has files there"))?;
-    if *cluster == own {
+    if *cluster == own_cluster_id {
         return Err(reject("that is this cluster"));
     }
     if usage.may_be_running(system_wall_clock()()) {
-        let why = format!(
+        let reason = format!(
             "that cluster was running at {}. Stop it for good, and try again in three hours",
-            time(usage.heartbeat_ms)
+            format_time(usage.heartbeat_ms)
         );
-        return Err(reject(&why));
+        return Err(reject(&reason));
     }
     if !dry_run {
         bucket
-            .of_cluster(cluster)
+            .for_cluster(cluster)
             .delete_all()
             .await
-            .map_err(failed)?;
+            .map_err(to_failure)?;
     }
     let verb = if *dry_run { "would delete" } else { "deleted" };
     writeln!(
         stdout(),
         "{verb} the files of cluster {cluster}: {}",
-        describe(usage)
+        format_usage(usage)
     )?;
     Ok(Exit::Done)
 }
 
-fn describe(usage: &Usage) -> String {
+fn format_usage(usage: &Usage) -> String {
     let text = format!(
         "{} files with {:.1} MB",
         usage.files,
@@ -108,6 +114,6 @@ fn describe(usage: &Usage) -> String {
     );
     match usage.heartbeat_ms {
         0 => text,
-        seen_ms => format!("{text}, last seen running at {}", time(seen_ms)),
+        seen_ms => format!("{text}, last seen running at {}", format_time(seen_ms)),
     }
 }

@@ -7,20 +7,20 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_base::types::UserId;
 use roost_client::{
-    Answer, AttachOptions, Client, EphemeralEvent, Error, Event, Incoming, Kind, Presence,
-    SendHandle, SendOptions, Source, Status, ephemeral_event,
+    AttachOptions, Client, EphemeralEvent, Error, Event, Incoming, Kind, MessageSource, Presence,
+    SendHandle, SendOptions, SendResult, Status, ephemeral_event,
 };
 use tokio::time::timeout;
 
-use crate::connection_args::{ServerArgs, Who, parse_user};
+use crate::connection_args::{Identity, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::printable;
-use crate::signals::Stop;
+use crate::output::sanitize;
+use crate::signals::ShutdownSignal;
 use crate::stdin::Line;
 use crate::{output, stdin};
 
 /// Maximum number of own lines whose later ticks are shown. Of further lines only the first tick is shown.
-const TICKING_MAX: usize = 256;
+const TRACKED_MESSAGES_MAX: usize = 256;
 /// How long to wait for the last answers and read marks before leaving.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -33,37 +33,37 @@ exit code is 4 or 69.")]
 pub(crate) struct Args {
     /// The user. DEVICE may be left out if the account has only one device here.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    user: Who,
+    user: Identity,
     /// The other person, or a group.
     #[arg(value_name = "PHONE", value_parser = parse_user)]
     peer: UserId,
 }
 
 /// The number of an own line, and its status.
-type Tick = (usize, Result<Answer, Error>);
+type StatusUpdate = (usize, Result<SendResult, Error>);
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
-    let mut stop = Stop::listen()?;
+    let mut stop = ShutdownSignal::listen()?;
     let options = server.client(&args.user)?;
     let client = Client::connect(options.attach(AttachOptions::default()).watch())?;
     let (mut entries, mut events) = (client.entries(), client.events());
-    let mut signals = client.signals();
+    let mut ephemeral_events = client.ephemeral_events();
     let online = Presence {
         online: true,
         ..Presence::default()
     };
     client.set_presence(online).await?;
     let mut lines = stdin::lines();
-    let (mut responses, mut ticks) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let (mut responses, mut status_updates) = (FuturesUnordered::new(), FuturesUnordered::new());
     let mut reads = FuturesUnordered::new();
     let (mut number, mut unsent) = (0, 0);
-    show(&format!("Talking to {}. /quit leaves.", args.peer))?;
+    print_line(&format!("Talking to {}. /quit leaves.", args.peer))?;
     loop {
         tokio::select! {
             () = stop.wait() => break,
             line = lines.recv() => match line {
-                Some(Ok(Line::Whole(line))) => {
-                    let Some(body) = body(line) else { break };
+                Some(Ok(Line::Complete(line))) => {
+                    let Some(body) = parse_input(line) else { break };
                     if body.is_empty() {
                         continue;
                     }
@@ -77,64 +77,64 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
                             break;
                         }
                     };
-                    show(&format!("  #{number}"))?;
-                    responses.push(answer(number, handle));
+                    print_line(&format!("  #{number}"))?;
+                    responses.push(await_response(number, handle));
                 }
-                Some(Ok(Line::TooLong)) => show("  this line is too long and was not sent")?,
+                Some(Ok(Line::TooLong)) => print_line("  this line is too long and was not sent")?,
                 Some(Err(error)) => return Err(Failure::internal(format!("cannot read standard input: {error}"))),
                 None => break,
             },
             Some(incoming) = entries.next() => {
-                if let Some(line) = incoming_line(&incoming, &args.peer) {
-                    show(&line)?;
+                if let Some(line) = format_incoming(&incoming, &args.peer) {
+                    print_line(&line)?;
                 }
                 client.ack(incoming.cursor());
                 if let Incoming::Delivery(delivery) = incoming {
-                    reads.push(client.mark_read(Source::from(&delivery.envelope), delivery.cursor()));
+                    reads.push(client.mark_read(MessageSource::from(&delivery.envelope), delivery.cursor()));
                 }
             }
-            Some(signal) = signals.next() => {
-                if let Some(line) = signal_line(&signal, &args.peer) {
-                    show(line)?;
+            Some(ephemeral) = ephemeral_events.next() => {
+                if let Some(line) = format_ephemeral_event(&ephemeral, &args.peer) {
+                    print_line(line)?;
                 }
             }
-            Some(tick) = responses.next(), if !responses.is_empty() => {
-                if let Some((number, response, status)) = show_tick(tick)?
-                    && ticks.len() < TICKING_MAX
+            Some(update) = responses.next(), if !responses.is_empty() => {
+                if let Some((number, response, status)) = print_status(update)?
+                    && status_updates.len() < TRACKED_MESSAGES_MAX
                 {
-                    ticks.push(self::tick(&client, number, response, status));
+                    status_updates.push(self::await_status(&client, number, response, status));
                 }
             }
-            Some(tick) = ticks.next(), if !ticks.is_empty() => {
-                if let Some((number, response, status)) = show_tick(tick)? {
-                    ticks.push(self::tick(&client, number, response, status));
+            Some(update) = status_updates.next(), if !status_updates.is_empty() => {
+                if let Some((number, response, status)) = print_status(update)? {
+                    status_updates.push(self::await_status(&client, number, response, status));
                 }
             }
             // A rejected read mark is ignored: only the other person's `read` tick is missing.
             Some(_) = reads.next(), if !reads.is_empty() => {}
-            Some(Ok(event)) = events.next() => show_event(&event)?,
+            Some(Ok(event)) = events.next() => print_event(&event)?,
             error = client.ended() => return Err(error.into()),
         }
     }
-    drop(ticks);
+    drop(status_updates);
     let flushed = timeout(FLUSH_TIMEOUT, flush(&client, &mut responses, &mut reads)).await;
-    let (unanswered, unread) = (responses.len() + unsent, reads.len());
-    let trouble = client.trouble();
+    let (pending, unread) = (responses.len() + unsent, reads.len());
+    let connection_state = client.connection_state();
     drop(reads);
     client.close().await;
     flushed.unwrap_or(Ok(()))?;
-    let what = match (unanswered, unread) {
+    let message = match (pending, unread) {
         (0, 0) => return Ok(Exit::Done),
         (0, unread) => format!("{unread} messages were shown, but may not be marked as read"),
-        (unanswered, _) => format!("{unanswered} of {number} lines unanswered, perhaps not sent"),
+        (pending, _) => format!("{pending} of {number} lines unanswered, perhaps not sent"),
     };
-    Err(Failure::timed_out(&what, trouble.as_ref()))
+    Err(Failure::timed_out(&message, connection_state.as_ref()))
 }
 
-fn show_event(event: &Event) -> std::io::Result<()> {
+fn print_event(event: &Event) -> std::io::Result<()> {
     match event {
-        Event::Disconnected { reason } => show(&format!("  (no connection: {reason})")),
-        Event::Connected { node } => show(&format!("  (connected to {node})")),
+        Event::Disconnected { reason } => print_line(&format!("  (no connection: {reason})")),
+        Event::Connected { node } => print_line(&format!("  (connected to {node})")),
         _ => Ok(()),
     }
 }
@@ -142,15 +142,15 @@ fn show_event(event: &Event) -> std::io::Result<()> {
 /// Shows the first ticks that are still missing, and waits until all shown messages are marked as read.
 async fn flush(
     client: &Client,
-    responses: &mut FuturesUnordered<impl Future<Output = Tick>>,
+    responses: &mut FuturesUnordered<impl Future<Output = StatusUpdate>>,
     reads: &mut FuturesUnordered<impl Future>,
 ) -> Result<(), Failure> {
     while !(responses.is_empty() && reads.is_empty()) {
         tokio::select! {
             biased;
             error = client.ended() => return Err(error.into()),
-            Some(tick) = responses.next(), if !responses.is_empty() => {
-                show_tick(tick)?;
+            Some(update) = responses.next(), if !responses.is_empty() => {
+                print_status(update)?;
             }
             Some(_) = reads.next(), if !reads.is_empty() => {}
         }
@@ -158,20 +158,27 @@ async fn flush(
     Ok(())
 }
 
-async fn answer(number: usize, handle: SendHandle) -> Tick {
+async fn await_response(number: usize, handle: SendHandle) -> StatusUpdate {
     (number, handle.await)
 }
 
-async fn tick(client: &Client, number: usize, response: Answer, status: Status) -> Tick {
+async fn await_status(
+    client: &Client,
+    number: usize,
+    response: SendResult,
+    status: Status,
+) -> StatusUpdate {
     (number, client.wait_status(&response, status).await)
 }
 
 /// Shows a tick, and returns the next status to wait for.
-fn show_tick((number, result): Tick) -> std::io::Result<Option<(usize, Answer, Status)>> {
+fn print_status(
+    (number, result): StatusUpdate,
+) -> std::io::Result<Option<(usize, SendResult, Status)>> {
     let response = match result {
         Ok(response) => response,
         Err(error) => {
-            show(&format!("  #{number} ? {error}"))?;
+            print_line(&format!("  #{number} ? {error}"))?;
             return Ok(None);
         }
     };
@@ -181,35 +188,35 @@ fn show_tick((number, result): Tick) -> std::io::Result<Option<(usize, Answer, S
         Status::Read => ("✓✓ read".to_owned(), None),
         Status::Expired => ("expired".to_owned(), None),
         Status::Rejected | Status::Unspecified => {
-            let why = response.error.as_ref().map(ToString::to_string);
-            (format!("rejected: {}", why.unwrap_or_default()), None)
+            let reason = response.error.as_ref().map(ToString::to_string);
+            (format!("rejected: {}", reason.unwrap_or_default()), None)
         }
     };
-    show(&format!("  #{number} {mark}"))?;
+    print_line(&format!("  #{number} {mark}"))?;
     Ok(next.map(|status| (number, response, status)))
 }
 
 /// Returns `None` for own messages that are shown already, or that belong to another conversation.
-fn incoming_line(incoming: &Incoming, peer: &UserId) -> Option<String> {
+fn format_incoming(incoming: &Incoming, peer: &UserId) -> Option<String> {
     Some(match incoming {
         Incoming::Delivery(delivery) => {
             let envelope = &delivery.envelope;
             let group = match &envelope.group[..] {
                 "" => String::new(),
                 group if group == peer.as_str() => String::new(),
-                group => format!(" -> {}", printable(group)),
+                group => format!(" -> {}", sanitize(group)),
             };
-            let (from, body) = (printable(&envelope.from), output::body(envelope));
+            let (from, body) = (sanitize(&envelope.from), output::format_body(envelope));
             format!("{from}{group}: {body}")
         }
         Incoming::Copy(copy) if copy.envelope.to == peer.as_str() => {
-            let (device, body) = (copy.envelope.device, output::body(&copy.envelope));
+            let (device, body) = (copy.envelope.device, output::format_body(&copy.envelope));
             format!("  (from your device {device}) {body}")
         }
         Incoming::Copy(_) | Incoming::Skipped { own: true, .. } => return None,
-        Incoming::Notice(notice) => format!("  ({})", output::notice(notice)),
+        Incoming::Notice(notice) => format!("  ({})", output::format_notice(notice)),
         Incoming::Skipped { first, .. } => {
-            format!("  ({})", output::skipped(*first, incoming.cursor()))
+            format!("  ({})", output::format_skipped(*first, incoming.cursor()))
         }
         Incoming::Missing { first, last, .. } => {
             format!("  (shown by another session: {first} to {last})")
@@ -218,11 +225,11 @@ fn incoming_line(incoming: &Incoming, peer: &UserId) -> Option<String> {
 }
 
 /// What the other person does at the moment.
-fn signal_line(signal: &EphemeralEvent, peer: &UserId) -> Option<&'static str> {
-    if signal.from != peer.as_str() {
+fn format_ephemeral_event(ephemeral: &EphemeralEvent, peer: &UserId) -> Option<&'static str> {
+    if ephemeral.from != peer.as_str() {
         return None;
     }
-    Some(match signal.event.as_ref()? {
+    Some(match ephemeral.event.as_ref()? {
         ephemeral_event::Event::Typing(true) => "  (is writing)",
         ephemeral_event::Event::Typing(false)
         | ephemeral_event::Event::Pubsub(_)
@@ -235,12 +242,12 @@ fn signal_line(signal: &EphemeralEvent, peer: &UserId) -> Option<&'static str> {
 }
 
 /// Returns `None` if the user wants to leave.
-fn body(line: Vec<u8>) -> Option<Bytes> {
+fn parse_input(line: Vec<u8>) -> Option<Bytes> {
     let line = String::from_utf8_lossy(&line).trim_end().to_owned();
     (line != "/quit").then(|| line.into())
 }
 
-fn show(line: &str) -> std::io::Result<()> {
+fn print_line(line: &str) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     if out.is_terminal() {
         // Return to the start of the line and clear it.

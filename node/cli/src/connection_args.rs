@@ -7,7 +7,7 @@ use std::{env, fs};
 use phonenumber::Mode;
 use roost_admin_client::Admin;
 use roost_base::app_ids;
-use roost_base::types::{UserId, check_device_name};
+use roost_base::types::{UserId, validate_device_name};
 use roost_client::{AccountClient, Accounts, Credentials, Options, Trust};
 use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 
@@ -48,17 +48,17 @@ pub(crate) struct ServerArgs {
 impl ServerArgs {
     /// The servers to use, and which of their certificates to trust.
     pub(crate) fn servers(&self) -> (Vec<String>, Trust) {
-        let named = self.server.iter().map(|server| server.trim().to_owned());
-        let mut servers: Vec<String> = named.filter(|server| !server.is_empty()).collect();
+        let explicit = self.server.iter().map(|server| server.trim().to_owned());
+        let mut servers: Vec<String> = explicit.filter(|server| !server.is_empty()).collect();
         let mut ca = self.ca.clone();
         if servers.is_empty() {
             servers = DEV_SERVERS.map(str::to_owned).to_vec();
             ca = ca.or_else(|| Some(PathBuf::from(DEV_CERTIFICATE)));
         }
-        let is_here = servers.iter().all(|server| is_loopback(server));
+        let all_local = servers.iter().all(|server| is_loopback(server));
         // A file in a directory that cannot be searched may exist, so it does not turn TLS off.
         let is_missing = |file: &PathBuf| matches!(file.try_exists(), Ok(false));
-        let Some(ca) = ca.filter(|file| !is_here || !is_missing(file)) else {
+        let Some(ca) = ca.filter(|file| !all_local || !is_missing(file)) else {
             return (servers, Trust::System);
         };
         // An address without a scheme would mean no encryption.
@@ -72,16 +72,16 @@ impl ServerArgs {
         if let Some(dir) = &self.credentials {
             return Ok(dir.clone());
         }
-        let set = |name| env::var_os(name).filter(|value| !value.is_empty());
-        set("XDG_CONFIG_HOME")
+        let env_var = |name| env::var_os(name).filter(|value| !value.is_empty());
+        env_var("XDG_CONFIG_HOME")
             .map(PathBuf::from)
-            .or_else(|| set("HOME").map(|home| PathBuf::from(home).join(".config")))
+            .or_else(|| env_var("HOME").map(|home| PathBuf::from(home).join(".config")))
             .map(|config| config.join("roost"))
             .ok_or_else(|| Failure::usage("there is no home directory: use --credentials DIR"))
     }
 
     /// These options as they were given, for a command that another command prints. Begins with a space if there are any.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn format_flags(&self) -> String {
         let mut text = String::new();
         if !self.server.is_empty() {
             text += &format!(" --server {}", self.server.join(","));
@@ -101,22 +101,22 @@ impl ServerArgs {
     }
 
     /// The client for an account's own settings, with the credentials of this device.
-    pub(crate) fn own_account(&self, who: &Who) -> Result<AccountClient, Failure> {
-        Ok(self.accounts()?.login(&self.load(who)?)?)
+    pub(crate) fn account_client(&self, identity: &Identity) -> Result<AccountClient, Failure> {
+        Ok(self.accounts()?.login(&self.load_credentials(identity)?)?)
     }
 
-    fn load(&self, who: &Who) -> Result<Credentials, Failure> {
-        let (dir, user) = (self.credentials_dir()?, who.user.as_str());
-        Ok(Credentials::load(&dir, user, who.device.as_deref())?)
+    fn load_credentials(&self, identity: &Identity) -> Result<Credentials, Failure> {
+        let (dir, user) = (self.credentials_dir()?, identity.user.as_str());
+        Ok(Credentials::load(&dir, user, identity.device.as_deref())?)
     }
 
     /// The options of a client that logs in as `who`, for sending only.
-    pub(crate) fn client(&self, who: &Who) -> Result<Options, Failure> {
-        let credentials = self.load(who)?;
+    pub(crate) fn client(&self, identity: &Identity) -> Result<Options, Failure> {
+        let credentials = self.load_credentials(identity)?;
         let (servers, trust) = self.servers();
         Ok(Options {
             trust,
-            software: concat!("roost-cli/", env!("CARGO_PKG_VERSION")).to_owned(),
+            user_agent: concat!("roost-cli/", env!("CARGO_PKG_VERSION")).to_owned(),
             ..Options::new(servers, credentials)
         })
     }
@@ -177,20 +177,20 @@ impl AdminArgs {
 
 /// `PHONE` or `PHONE/DEVICE`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Who {
+pub(crate) struct Identity {
     pub(crate) user: UserId,
     pub(crate) device: Option<String>,
 }
 
 /// The account that a command changes.
 #[derive(Debug, clap::Args)]
-pub(crate) struct By {
+pub(crate) struct IdentityArgs {
     /// Your account. DEVICE may be left out if the account has only one device here.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    pub(crate) who: Who,
+    pub(crate) who: Identity,
 }
 
-impl std::str::FromStr for Who {
+impl std::str::FromStr for Identity {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -223,7 +223,7 @@ pub(crate) fn parse_user(text: &str) -> Result<UserId, String> {
 }
 
 pub(crate) fn parse_device(text: &str) -> Result<String, String> {
-    match check_device_name(text) {
+    match validate_device_name(text) {
         Ok(()) => Ok(text.to_owned()),
         Err(error) => Err(error.to_string()),
     }

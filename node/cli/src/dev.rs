@@ -10,29 +10,29 @@ use std::time::Duration;
 use roost_base::config::{Token, Web};
 use roost_base::stderr;
 use roost_cluster::tls::development::SelfSigned;
-use roost_local::{Cluster, Config, Received, Texts};
+use roost_local::{Cluster, Config, SinkEvent, SmsSink};
 use roost_server::node::{ADMIN_SERVERS_FILE, SECRET_FILE};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::exit_code::{Exit, Failure};
-use crate::signals::Stop;
+use crate::signals::ShutdownSignal;
 
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_SHARDS: u32 = 16;
 const DEFAULT_DATA_DIR: &str = ".roost";
 const DEFAULT_BASE_PORT: u16 = 7400;
 /// Records how the cluster was created. The file also shows that `roost dev` made the directory.
-const RECORD: &str = "dev.toml";
+const MANIFEST_FILE: &str = "dev.toml";
 /// Locked while a cluster runs on the directory.
-const LOCK: &str = "dev.lock";
-const TOKEN: &str = "admin.token";
-const CERTIFICATE: &str = "tls.crt";
-const KEY: &str = "tls.key";
+const LOCK_FILE: &str = "dev.lock";
+const TOKEN_FILE: &str = "admin.token";
+const CERTIFICATE_FILE: &str = "tls.crt";
+const KEY_FILE: &str = "tls.key";
 /// How long the nodes may take to hand over leadership and stop.
 const STOP_GRACE: Duration = Duration::from_secs(15);
 /// Delay before a dead node is started again. Without it, a node that always fails at once would use up the processor.
-const RESPAWN_PAUSE: Duration = Duration::from_secs(1);
+const RESPAWN_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -73,7 +73,7 @@ pub(crate) struct Args {
 /// How the cluster was created, and how many nodes it has now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Record {
+struct Manifest {
     nodes: u16,
     shards: u32,
     /// The only one of `cluster.tokens`.
@@ -89,30 +89,30 @@ fn parse_shards(text: &str) -> Result<u32, String> {
 
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     stderr::start();
-    let mut stop = Stop::listen().map_err(file_error(Path::new("signals")))?;
+    let mut stop = ShutdownSignal::listen().map_err(file_error(Path::new("signals")))?;
     let dir = args.data_dir.as_path();
-    let _lock = claim(dir)?;
+    let _lock = lock_data_dir(dir)?;
     if args.fresh {
-        clear(dir)?;
+        clear_data_dir(dir)?;
     }
-    let record = settle(dir, args.nodes, args.shards)?;
+    let manifest = load_or_create_manifest(dir, args.nodes, args.shards)?;
     let binary = std::env::current_exe()
         .map_err(|error| Failure::internal(format!("cannot find this executable: {error}")))?;
     let mut config = Config::new(binary, dir)
-        .nodes(record.nodes)
-        .shards(record.shards)
-        .token(record.token.reveal())
+        .nodes(manifest.nodes)
+        .shards(manifest.shards)
+        .token(manifest.token.reveal())
         .base_port(args.base_port)
-        .toml(settings(&args)?.to_string());
-    let texts = Texts::start(dir).await?;
-    config = config.texts(&texts);
-    if settle_certificate(dir, args.tls)? {
-        config = config.tls(dir.join(CERTIFICATE), dir.join(KEY));
+        .toml(node_settings(&args)?.to_string());
+    let sms_sink = SmsSink::start(dir).await?;
+    config = config.sms_sink(&sms_sink);
+    if prepare_certificate(dir, args.tls)? {
+        config = config.tls(dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
     }
     let mut cluster = Cluster::prepare(config)?;
     stderr::write_line(&format!(
         "starting {} nodes in {} ...",
-        record.nodes,
+        manifest.nodes,
         dir.display()
     ));
     cluster.start_all()?;
@@ -122,25 +122,26 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     };
     if let Some(ready) = ready {
         ready?;
-        write_token(&dir.join(TOKEN), &cluster.admin_token()?)?;
+        write_token(&dir.join(TOKEN_FILE), &cluster.admin_token()?)?;
         let secret = fs::read(cluster.node(1).data_dir().join(SECRET_FILE))?;
-        write_new(&dir.join(SECRET_FILE), &secret, 0o600)?;
+        write_atomically(&dir.join(SECRET_FILE), &secret, 0o600)?;
         let admin_servers = cluster.admin_urls().join("\n");
-        write_new(
+        write_atomically(
             &dir.join(ADMIN_SERVERS_FILE),
             admin_servers.as_bytes(),
             0o644,
         )?;
-        introduce(&args, &record, &cluster).map_err(file_error(Path::new("standard output")))?;
+        print_banner(&args, &manifest, &cluster)
+            .map_err(file_error(Path::new("standard output")))?;
         let tokens: Vec<PathBuf> = cluster
             .nodes()
             .iter()
             .map(|node| node.admin_token_file())
             .collect();
         tokio::select! {
-            copied = follow_token(&tokens, dir) => copied?,
-            watched = watch(&args, &mut cluster, &mut stop) => watched?,
-            () = show(texts) => {}
+            copied = sync_admin_token(&tokens, dir) => copied?,
+            supervised = supervise(&args, &mut cluster, &mut stop) => supervised?,
+            () = print_notifications(sms_sink) => {}
         }
     }
     stderr::write_line("stopping ...");
@@ -149,7 +150,7 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 /// The settings of all nodes that follow from the options. Webhooks may call programs on this host.
-fn settings(args: &Args) -> Result<toml::Table, Failure> {
+fn node_settings(args: &Args) -> Result<toml::Table, Failure> {
     let absolute = |path: &Path| -> Result<String, Failure> {
         let path = std::path::absolute(path).map_err(file_error(path))?;
         Ok(path.to_string_lossy().into_owned())
@@ -172,15 +173,15 @@ fn settings(args: &Args) -> Result<toml::Table, Failure> {
 }
 
 /// Prints the text messages and wake-ups that the nodes send to phones. Never returns.
-async fn show(mut texts: Texts) {
+async fn print_notifications(mut sms_sink: SmsSink) {
     // Asynchronous, so that a stalled terminal delays neither respawns nor Ctrl-C.
     let mut out = tokio::io::stdout();
     loop {
-        let line = match texts.next_of_both().await {
-            Received::Text(text) => format!("text message to {}: {}", text.to, text.text),
-            Received::Wake(wake) => {
-                let why = if wake.urgent { "a call" } else { "a message" };
-                format!("{} of {} is woken for {why}", wake.token, wake.user)
+        let line = match sms_sink.next_event().await {
+            SinkEvent::Sms(text) => format!("text message to {}: {}", text.to, text.text),
+            SinkEvent::Push(wake) => {
+                let reason = if wake.urgent { "a call" } else { "a message" };
+                format!("{} of {} is woken for {reason}", wake.token, wake.user)
             }
         };
         // Without a terminal there is no reader, and the cluster still runs.
@@ -190,13 +191,17 @@ async fn show(mut texts: Texts) {
 }
 
 /// Watches the nodes until the command is told to stop, or no node runs any more.
-async fn watch(args: &Args, cluster: &mut Cluster, stop: &mut Stop) -> Result<(), Failure> {
+async fn supervise(
+    args: &Args,
+    cluster: &mut Cluster,
+    stop: &mut ShutdownSignal,
+) -> Result<(), Failure> {
     loop {
         let (k, status) = tokio::select! {
             () = stop.wait() => return Ok(()),
             exit = cluster.next_exit() => exit?,
         };
-        report(args, cluster, k, status);
+        report_exit(args, cluster, k, status);
         if args.respawn {
             tokio::select! {
                 () = stop.wait() => return Ok(()),
@@ -213,7 +218,7 @@ async fn watch(args: &Args, cluster: &mut Cluster, stop: &mut Stop) -> Result<()
 /// Tries to start the node until it runs.
 async fn respawn(cluster: &mut Cluster, k: u16) {
     loop {
-        tokio::time::sleep(RESPAWN_PAUSE).await;
+        tokio::time::sleep(RESPAWN_DELAY).await;
         match cluster.node_mut(k).start() {
             Ok(()) => return stderr::write_line(&format!("node-{k} is started again")),
             Err(error) => stderr::write_line(&format!("node-{k} cannot be started again: {error}")),
@@ -226,7 +231,7 @@ fn any_running(cluster: &mut Cluster) -> bool {
     (1..=count).any(|k| cluster.node_mut(k).is_running())
 }
 
-fn report(args: &Args, cluster: &Cluster, k: u16, status: ExitStatus) {
+fn report_exit(args: &Args, cluster: &Cluster, k: u16, status: ExitStatus) {
     let log = cluster.node(k).log_file();
     let next = if args.respawn {
         "it will be started again"
@@ -239,12 +244,12 @@ fn report(args: &Args, cluster: &Cluster, k: u16, status: ExitStatus) {
     ));
 }
 
-fn introduce(args: &Args, record: &Record, cluster: &Cluster) -> io::Result<()> {
+fn print_banner(args: &Args, manifest: &Manifest, cluster: &Cluster) -> io::Result<()> {
     let mut out = io::stdout().lock();
     writeln!(
         out,
         "{} nodes with {} shards are ready.",
-        record.nodes, record.shards
+        manifest.nodes, manifest.shards
     )?;
     for node in cluster.nodes() {
         writeln!(
@@ -261,12 +266,12 @@ fn introduce(args: &Args, record: &Record, cluster: &Cluster) -> io::Result<()> 
     let is_default_dir = args.data_dir == Path::new(DEFAULT_DATA_DIR);
     let mut admin = String::new();
     if !is_default_dir {
-        let token = args.data_dir.join(TOKEN);
+        let token = args.data_dir.join(TOKEN_FILE);
         admin += &format!(" --admin-token {}", token.display());
     }
     let mut ca = String::new();
     if args.tls {
-        ca = format!(" --ca {}", args.data_dir.join(CERTIFICATE).display());
+        ca = format!(" --ca {}", args.data_dir.join(CERTIFICATE_FILE).display());
     }
     let server = if args.base_port != DEFAULT_BASE_PORT {
         format!(" --server {first}{ca}")
@@ -299,13 +304,13 @@ fn introduce(args: &Args, record: &Record, cluster: &Cluster) -> io::Result<()> 
 }
 
 /// Creates the directory and locks it: only one cluster may run on it. Dropping the file releases the lock.
-fn claim(dir: &Path) -> Result<File, Failure> {
+fn lock_data_dir(dir: &Path) -> Result<File, Failure> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(dir)
         .map_err(file_error(dir))?;
-    let path = dir.join(LOCK);
+    let path = dir.join(LOCK_FILE);
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -323,23 +328,27 @@ fn claim(dir: &Path) -> Result<File, Failure> {
 }
 
 /// Deletes the data of earlier runs. A directory that `roost dev` did not make is left alone.
-fn clear(dir: &Path) -> Result<(), Failure> {
+fn clear_data_dir(dir: &Path) -> Result<(), Failure> {
     let entries = fs::read_dir(dir).map_err(file_error(dir))?;
     let paths: Vec<PathBuf> = entries
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<io::Result<_>>()
         .map_err(file_error(dir))?;
-    let others: Vec<&PathBuf> = paths.iter().filter(|path| !path.ends_with(LOCK)).collect();
-    if !others.is_empty() && !dir.join(RECORD).exists() {
+    let others: Vec<&PathBuf> = paths
+        .iter()
+        .filter(|path| !path.ends_with(LOCK_FILE))
+        .collect();
+    if !others.is_empty() && !dir.join(MANIFEST_FILE).exists() {
         return Err(Failure::usage(format!(
             "{} was not made by `roost dev`, so --fresh does not delete it: choose another --data-dir",
             dir.display()
         )));
     }
     // The record is deleted last, so that after an interrupted run the directory can still be cleared.
-    let (records, rest): (Vec<&PathBuf>, Vec<&PathBuf>) =
-        others.into_iter().partition(|path| path.ends_with(RECORD));
-    for path in rest.into_iter().chain(records) {
+    let (manifests, rest): (Vec<&PathBuf>, Vec<&PathBuf>) = others
+        .into_iter()
+        .partition(|path| path.ends_with(MANIFEST_FILE));
+    for path in rest.into_iter().chain(manifests) {
         let removed = if path.is_dir() {
             fs::remove_dir_all(path)
         } else {
@@ -352,9 +361,13 @@ fn clear(dir: &Path) -> Result<(), Failure> {
 
 /// Reads how the cluster was created, and rejects what cannot change. A cluster may get more nodes. In an empty directory,
 /// writes the record.
-fn settle(dir: &Path, nodes: Option<u16>, shards: Option<u32>) -> Result<Record, Failure> {
-    let path = dir.join(RECORD);
-    let known: Option<Record> = match fs::read_to_string(&path) {
+fn load_or_create_manifest(
+    dir: &Path,
+    nodes: Option<u16>,
+    shards: Option<u32>,
+) -> Result<Manifest, Failure> {
+    let path = dir.join(MANIFEST_FILE);
+    let existing: Option<Manifest> = match fs::read_to_string(&path) {
         Ok(text) => Some(
             toml::from_str(&text)
                 .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?,
@@ -362,48 +375,50 @@ fn settle(dir: &Path, nodes: Option<u16>, shards: Option<u32>) -> Result<Record,
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(file_error(&path)(error)),
     };
-    let Some(known) = known else {
-        let record = Record {
+    let Some(existing) = existing else {
+        let manifest = Manifest {
             nodes: nodes.unwrap_or(DEFAULT_NODES),
             shards: shards.unwrap_or(DEFAULT_SHARDS),
-            token: Token::draw(),
+            token: Token::generate(),
         };
-        return write_record(&path, record);
+        return write_manifest(&path, manifest);
     };
-    let reject = |what: &str, has: u32, wanted: u32| {
+    let reject = |option: &str, actual: u32, requested: u32| {
         Err(Failure::usage(format!(
-            "{} was created with {has} {what}, not {wanted}: leave out --{what}, or delete the data with --fresh",
+            "{} was created with {actual} {option}, not {requested}: leave out --{option}, or delete the data with --fresh",
             dir.display()
         )))
     };
     match (nodes, shards) {
-        (Some(nodes), _) if nodes < known.nodes => {
-            reject("nodes", known.nodes.into(), nodes.into())
+        (Some(nodes), _) if nodes < existing.nodes => {
+            reject("nodes", existing.nodes.into(), nodes.into())
         }
-        (_, Some(shards)) if shards != known.shards => reject("shards", known.shards, shards),
-        (Some(nodes), _) if nodes > known.nodes => write_record(&path, Record { nodes, ..known }),
-        _ => Ok(known),
+        (_, Some(shards)) if shards != existing.shards => reject("shards", existing.shards, shards),
+        (Some(nodes), _) if nodes > existing.nodes => {
+            write_manifest(&path, Manifest { nodes, ..existing })
+        }
+        _ => Ok(existing),
     }
 }
 
-fn write_record(path: &Path, record: Record) -> Result<Record, Failure> {
-    let text = toml::to_string(&record)
-        .map_err(|error| Failure::internal(format!("cannot write {RECORD}: {error}")))?;
-    write_new(path, text.as_bytes(), 0o600)?;
-    Ok(record)
+fn write_manifest(path: &Path, manifest: Manifest) -> Result<Manifest, Failure> {
+    let text = toml::to_string(&manifest)
+        .map_err(|error| Failure::internal(format!("cannot write {MANIFEST_FILE}: {error}")))?;
+    write_atomically(path, text.as_bytes(), 0o600)?;
+    Ok(manifest)
 }
 
 /// Makes the certificate for clients, unless an earlier run has made it. Without TLS, deletes it, because other commands use
 /// TLS where they find it. Returns whether there is one.
-fn settle_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
-    let (certificate, key) = (dir.join(CERTIFICATE), dir.join(KEY));
+fn prepare_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
+    let (certificate, key) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
     match (use_tls, certificate.exists()) {
         (true, false) => {
-            let made = SelfSigned::generate().map_err(|error| {
+            let created = SelfSigned::generate().map_err(|error| {
                 Failure::internal(format!("cannot make a certificate: {error}"))
             })?;
-            write_new(&key, made.key.as_bytes(), 0o600)?;
-            write_new(&certificate, made.certificate.as_bytes(), 0o644)?;
+            write_atomically(&key, created.key.as_bytes(), 0o600)?;
+            write_atomically(&certificate, created.certificate.as_bytes(), 0o644)?;
         }
         (false, true) => fs::remove_file(&certificate).map_err(file_error(&certificate))?,
         _ => {}
@@ -412,27 +427,29 @@ fn settle_certificate(dir: &Path, use_tls: bool) -> Result<bool, Failure> {
 }
 
 /// Copies the admin token again when a node has written a new one.
-async fn follow_token(of_nodes: &[PathBuf], dir: &Path) -> Result<(), Failure> {
-    let own = dir.join(TOKEN);
-    let written = |file: &&PathBuf| file.metadata().and_then(|file| file.modified()).ok();
+async fn sync_admin_token(node_tokens: &[PathBuf], dir: &Path) -> Result<(), Failure> {
+    let local_token = dir.join(TOKEN_FILE);
+    let modified_at = |file: &&PathBuf| file.metadata().and_then(|file| file.modified()).ok();
     loop {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let newer = of_nodes.iter().find(|file| written(file) > written(&&own));
+        let newer = node_tokens
+            .iter()
+            .find(|file| modified_at(file) > modified_at(&&local_token));
         if let Some(token) = newer.and_then(|file| fs::read_to_string(file).ok()) {
-            write_token(&own, token.trim())?;
+            write_token(&local_token, token.trim())?;
         }
     }
 }
 
 fn write_token(path: &Path, token: &str) -> Result<(), Failure> {
-    write_new(path, format!("{token}\n").as_bytes(), 0o600)
+    write_atomically(path, format!("{token}\n").as_bytes(), 0o600)
 }
 
 /// Writes a file completely or not at all. An older file is replaced.
-fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
-    let draft = path.with_extension("draft");
+fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
+    let temp_path = path.with_extension("draft");
     let write = || -> io::Result<()> {
-        match fs::remove_file(&draft) {
+        match fs::remove_file(&temp_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -440,10 +457,10 @@ fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
             .write(true)
             .create_new(true)
             .mode(mode)
-            .open(&draft)?;
+            .open(&temp_path)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&draft, path)
+        fs::rename(&temp_path, path)
     };
     write().map_err(file_error(path))
 }
@@ -462,8 +479,8 @@ impl From<roost_local::Error> for Failure {
             }
             Error::Exited { ref log, .. } | Error::NotReady { ref log, .. } => {
                 let text = error.to_string();
-                let what = text.split("; the end of").next().unwrap_or(&text);
-                Self::internal(format!("{what}; {} says why", log.display()))
+                let option = text.split("; the end of").next().unwrap_or(&text);
+                Self::internal(format!("{option}; {} says why", log.display()))
             }
             _ => Self::internal(error.to_string()),
         }
@@ -478,60 +495,66 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_keeps_the_size_that_it_was_created_with() {
+    fn cluster_cannot_shrink_or_change_shard_count() {
         let dir = tempfile::tempdir().unwrap();
-        let made = settle(dir.path(), Some(1), None).unwrap();
-        assert_eq!((made.nodes, made.shards), (1, DEFAULT_SHARDS));
-        assert_eq!(settle(dir.path(), None, None).unwrap(), made);
-        assert_eq!(settle(dir.path(), Some(1), Some(16)).unwrap(), made);
-        let more = settle(dir.path(), Some(3), None).unwrap();
+        let created = load_or_create_manifest(dir.path(), Some(1), None).unwrap();
+        assert_eq!((created.nodes, created.shards), (1, DEFAULT_SHARDS));
+        assert_eq!(
+            load_or_create_manifest(dir.path(), None, None).unwrap(),
+            created
+        );
+        assert_eq!(
+            load_or_create_manifest(dir.path(), Some(1), Some(16)).unwrap(),
+            created
+        );
+        let more = load_or_create_manifest(dir.path(), Some(3), None).unwrap();
         assert_eq!(more.nodes, 3);
         for (nodes, shards) in [(Some(1), None), (None, Some(64))] {
-            let rejected = settle(dir.path(), nodes, shards).unwrap_err();
+            let rejected = load_or_create_manifest(dir.path(), nodes, shards).unwrap_err();
             assert_eq!(rejected.exit(), Exit::Usage);
             assert!(rejected.to_string().contains("--fresh"), "{rejected}");
         }
     }
 
     #[test]
-    fn fresh_deletes_only_what_is_ours() {
+    fn fresh_only_clears_dev_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let _lock = claim(dir.path()).unwrap();
-        clear(dir.path()).unwrap();
+        let _lock = lock_data_dir(dir.path()).unwrap();
+        clear_data_dir(dir.path()).unwrap();
         fs::write(dir.path().join("thesis.txt"), "precious").unwrap();
-        assert_eq!(clear(dir.path()).unwrap_err().exit(), Exit::Usage);
-        settle(dir.path(), None, None).unwrap();
+        assert_eq!(clear_data_dir(dir.path()).unwrap_err().exit(), Exit::Usage);
+        load_or_create_manifest(dir.path(), None, None).unwrap();
         fs::create_dir(dir.path().join("node-1")).unwrap();
-        clear(dir.path()).unwrap();
-        let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
-        assert_eq!(left.len(), 1, "only the lock: {left:?}");
+        clear_data_dir(dir.path()).unwrap();
+        let remaining: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
+        assert_eq!(remaining.len(), 1, "only the lock: {remaining:?}");
     }
 
     #[test]
-    fn a_certificate_stays_as_long_as_it_is_used() {
+    fn certificate_is_reused_until_tls_is_disabled() {
         let dir = tempfile::tempdir().unwrap();
-        let read = || fs::read_to_string(dir.path().join(CERTIFICATE));
-        assert!(settle_certificate(dir.path(), true).unwrap());
-        let made = read().unwrap();
-        assert!(settle_certificate(dir.path(), true).unwrap());
-        assert_eq!(read().unwrap(), made);
-        assert!(!settle_certificate(dir.path(), false).unwrap());
+        let read = || fs::read_to_string(dir.path().join(CERTIFICATE_FILE));
+        assert!(prepare_certificate(dir.path(), true).unwrap());
+        let created = read().unwrap();
+        assert!(prepare_certificate(dir.path(), true).unwrap());
+        assert_eq!(read().unwrap(), created);
+        assert!(!prepare_certificate(dir.path(), false).unwrap());
         assert!(read().is_err());
     }
 
     #[test]
     fn one_cluster_per_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let lock = claim(dir.path()).unwrap();
-        assert_eq!(claim(dir.path()).unwrap_err().exit(), Exit::Usage);
+        let lock = lock_data_dir(dir.path()).unwrap();
+        assert_eq!(lock_data_dir(dir.path()).unwrap_err().exit(), Exit::Usage);
         drop(lock);
-        assert!(claim(dir.path()).is_ok());
+        assert!(lock_data_dir(dir.path()).is_ok());
     }
 
     #[test]
-    fn the_token_is_the_owners_alone() {
+    fn token_file_is_readable_only_by_owner() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(TOKEN);
+        let path = dir.path().join(TOKEN_FILE);
         fs::write(&path, "old").unwrap();
         write_token(&path, "new").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "new\n");

@@ -11,9 +11,9 @@ use roost_base::types::UserId;
 use roost_client::wire::accounts::{AccountDevice, PushService};
 use roost_client::{Credentials, NewDevice};
 
-use crate::connection_args::{By, ServerArgs, Who, parse_device, parse_user};
+use crate::connection_args::{Identity, IdentityArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::printable;
+use crate::output::sanitize;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -28,7 +28,7 @@ enum Action {
     /// Show the devices of your account.
     List {
         #[command(flatten)]
-        by: By,
+        by: IdentityArgs,
     },
     /// Add a device: get a code on a device that you have, and enter it on the new one.
     #[command(after_help = "\
@@ -44,7 +44,7 @@ The code is valid for 5 minutes, for one device. The new device gets the message
             required_unless_present = "link",
             conflicts_with_all = ["link", "device"]
         )]
-        by: Option<Who>,
+        by: Option<Identity>,
         /// The code, on the new device.
         #[arg(value_name = "PHONE/CODE", requires = "device")]
         link: Option<Link>,
@@ -55,7 +55,7 @@ The code is valid for 5 minutes, for one device. The new device gets the message
     /// Let a push service wake a device when a message waits for it. Apps call this with the token that they get from the service.
     Push {
         #[command(flatten)]
-        by: By,
+        by: IdentityArgs,
         /// The push service, or `off`.
         #[arg(value_enum)]
         service: Push,
@@ -66,7 +66,7 @@ The code is valid for 5 minutes, for one device. The new device gets the message
     /// Give a device another name.
     Rename {
         #[command(flatten)]
-        by: By,
+        by: IdentityArgs,
         /// The device.
         #[arg(value_name = "NAME", value_parser = parse_device)]
         name: String,
@@ -77,7 +77,7 @@ The code is valid for 5 minutes, for one device. The new device gets the message
     /// Remove a device that was lost or is not used any more. It gets no more messages.
     Remove {
         #[command(flatten)]
-        by: By,
+        by: IdentityArgs,
         /// The device.
         #[arg(value_name = "NAME", value_parser = parse_device)]
         name: String,
@@ -86,7 +86,7 @@ The code is valid for 5 minutes, for one device. The new device gets the message
     /// but cannot change your account.
     Password {
         #[command(flatten)]
-        by: By,
+        by: IdentityArgs,
         /// A name for the new device.
         #[arg(long, value_name = "NAME", value_parser = parse_device)]
         device: String,
@@ -144,25 +144,25 @@ impl FromStr for Link {
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     match args.action {
         Action::List { by } => list(&by.who, server).await?,
-        Action::Link { by: Some(by), .. } => show_link(&by, server).await?,
+        Action::Link { by: Some(by), .. } => print_link_code(&by, server).await?,
         Action::Link { link, device, .. } => {
-            let given = link.zip(device);
-            let (link, device) = given.ok_or_else(|| Failure::usage("PHONE/CODE is missing"))?;
-            join(&link, &device, server).await?;
+            let pair = link.zip(device);
+            let (link, device) = pair.ok_or_else(|| Failure::usage("PHONE/CODE is missing"))?;
+            link_device(&link, &device, server).await?;
         }
         Action::Push { by, service, token } => {
-            let account = server.own_account(&by.who)?;
+            let account = server.account_client(&by.who)?;
             account.set_push_target(service.into(), &token).await?;
-            let done = match service {
+            let message = match service {
                 Push::Off => "the device is not woken any more",
                 _ => "the device is woken when a message waits for it",
             };
-            writeln!(std::io::stdout(), "{done}")?;
+            writeln!(std::io::stdout(), "{message}")?;
         }
         Action::Rename { by, name, new_name } => rename(&by.who, &name, &new_name, server).await?,
         Action::Remove { by, name } => remove(&by.who, &name, server).await?,
         Action::Password { by, device } => {
-            let added = server.own_account(&by.who)?;
+            let added = server.account_client(&by.who)?;
             let added = added.add_password_device(&device).await?;
             writeln!(std::io::stdout(), "{}", added.password)?;
             eprintln!(
@@ -174,11 +174,11 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     Ok(Exit::Done)
 }
 
-async fn list(who: &Who, server: &ServerArgs) -> Result<(), Failure> {
-    let list = server.own_account(who)?.list_devices().await?;
+async fn list(identity: &Identity, server: &ServerArgs) -> Result<(), Failure> {
+    let list = server.account_client(identity)?.list_devices().await?;
     let mut out = std::io::stdout().lock();
     for device in &list.devices {
-        writeln!(out, "{}", line(device))?;
+        writeln!(out, "{}", format_device(device))?;
     }
     if list.has_registration_lock {
         writeln!(out, "The account has a registration lock.")?;
@@ -186,11 +186,11 @@ async fn list(who: &Who, server: &ServerArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) fn line(device: &AccountDevice) -> String {
+pub(crate) fn format_device(device: &AccountDevice) -> String {
     let seen = UNIX_EPOCH + DAY * device.last_seen_day;
     let seen = humantime::format_rfc3339_seconds(seen).to_string();
     let date = seen.split('T').next().unwrap_or_default();
-    let mut line = format!("{}  last connected {date}", printable(&device.name));
+    let mut line = format!("{}  last connected {date}", sanitize(&device.name));
     if device.has_password {
         line += "  with a password";
     }
@@ -200,22 +200,22 @@ pub(crate) fn line(device: &AccountDevice) -> String {
     line
 }
 
-async fn show_link(who: &Who, server: &ServerArgs) -> Result<(), Failure> {
-    let created = server.own_account(who)?.create_link_code().await?;
-    let link = format!("{}/{}", who.user, created.code);
+async fn print_link_code(identity: &Identity, server: &ServerArgs) -> Result<(), Failure> {
+    let created = server.account_client(identity)?.create_link_code().await?;
+    let link = format!("{}/{}", identity.user, created.code);
     let valid = humantime::format_duration(Duration::from_millis(created.valid_ms));
     let mut out = std::io::stdout().lock();
     if out.is_terminal() {
-        writeln!(out, "{}", qr(&link)?)?;
+        writeln!(out, "{}", render_qr_code(&link)?)?;
     }
     writeln!(out, "{link}")?;
-    let options = server.text();
+    let options = server.format_flags();
     eprintln!("within {valid}, on the new device: roost device link {link} --device NAME{options}");
     Ok(())
 }
 
 /// A QR code in half blocks. The colours are set, because scanners need a dark code on a light ground.
-fn qr(text: &str) -> Result<String, Failure> {
+fn render_qr_code(text: &str) -> Result<String, Failure> {
     const WHITE_ON_BLACK: &str = "\x1b[38;5;231;48;5;16m";
     const PLAIN: &str = "\x1b[0m";
     let code = QrCode::new(text)
@@ -230,7 +230,7 @@ fn qr(text: &str) -> Result<String, Failure> {
     Ok(lines.collect::<Vec<String>>().join("\n"))
 }
 
-async fn join(link: &Link, device: &str, server: &ServerArgs) -> Result<(), Failure> {
+async fn link_device(link: &Link, device: &str, server: &ServerArgs) -> Result<(), Failure> {
     let (dir, user) = (server.credentials_dir()?, link.user.as_str());
     let accounts = server.accounts()?;
     let new = NewDevice::begin(&dir, user, device)?;
@@ -244,9 +244,14 @@ async fn join(link: &Link, device: &str, server: &ServerArgs) -> Result<(), Fail
     Ok(())
 }
 
-async fn rename(who: &Who, name: &str, new_name: &str, server: &ServerArgs) -> Result<(), Failure> {
-    let (dir, user) = (server.credentials_dir()?, who.user.as_str());
-    let account = server.own_account(who)?;
+async fn rename(
+    identity: &Identity,
+    name: &str,
+    new_name: &str,
+    server: &ServerArgs,
+) -> Result<(), Failure> {
+    let (dir, user) = (server.credentials_dir()?, identity.user.as_str());
+    let account = server.account_client(identity)?;
     account.rename_device(name, new_name).await?;
     // The device may be this one, or have its credentials here, too.
     if name != new_name && Credentials::path(&dir, user, name)?.exists() {
@@ -259,10 +264,10 @@ async fn rename(who: &Who, name: &str, new_name: &str, server: &ServerArgs) -> R
     Ok(())
 }
 
-async fn remove(who: &Who, name: &str, server: &ServerArgs) -> Result<(), Failure> {
-    let account = server.own_account(who)?;
+async fn remove(identity: &Identity, name: &str, server: &ServerArgs) -> Result<(), Failure> {
+    let account = server.account_client(identity)?;
     account.remove_device(name).await?;
-    Credentials::remove(&server.credentials_dir()?, who.user.as_str(), name)?;
+    Credentials::remove(&server.credentials_dir()?, identity.user.as_str(), name)?;
     writeln!(std::io::stdout(), "removed {name}")?;
     Ok(())
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use roost_base::config::Config;
 use roost_cluster::rocks::disk_space;
-use roost_cluster::tls::public::Expiry;
+use roost_cluster::tls::public::ExpiryWarning;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
@@ -21,18 +21,18 @@ use crate::exit_code::{Exit, Failure};
 use crate::node::Settings;
 
 /// Number of syncs that are measured.
-const SYNCS: usize = 50;
+const SYNC_SAMPLES: usize = 50;
 /// Time-out for all syncs together.
-const SYNCS_WITHIN: Duration = Duration::from_secs(30);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes written before each sync, about as much as a batch of messages.
 const SYNC_BYTES: usize = 4096;
 /// Highest median time of a sync that counts as good. Disks made for databases are faster, and every accepted message waits for a
 /// sync.
-const SYNC_GOOD: Duration = Duration::from_millis(10);
+const SYNC_WARNING_THRESHOLD: Duration = Duration::from_millis(10);
 /// Open files that the node needs besides those of clients, for the store and the links to other nodes.
 const FILES_MIN: u64 = 4096;
 /// Time-out of a name lookup, a connection or a request.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -64,21 +64,21 @@ fn finding(verdict: Verdict, subject: &'static str, text: impl Into<String>) -> 
 
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     let config = args.settings.load()?;
-    let running = node_runs(&config).await;
+    let running = is_node_running(&config).await;
     let mut findings = vec![
-        processor(),
-        open_files(&config),
-        disk_room(&config),
-        disk_syncs(&config.data_dir),
-        clock(),
+        check_cpu(),
+        check_open_files(&config),
+        check_disk_space(&config),
+        check_sync_latency(&config.data_dir),
+        check_time_sync(),
     ];
-    findings.extend(startup(&config, SystemTime::now()).await);
+    findings.extend(check_startup(&config, SystemTime::now()).await);
     findings.push(if running {
         finding(Verdict::Good, "node", "runs with this config")
     } else {
-        ports(&config)
+        check_ports(&config)
     });
-    findings.extend(other_nodes(&config).await);
+    findings.extend(check_peers(&config).await);
     let mut out = io::stdout().lock();
     for Finding {
         verdict,
@@ -97,15 +97,15 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
     Ok(if faults { Exit::Rejected } else { Exit::Done })
 }
 
-async fn node_runs(config: &Config) -> bool {
-    let address = roost_cluster::listener::reachable(config.listen.http);
-    roost_local::get(address, "/healthz", ANSWER_WITHIN)
+async fn is_node_running(config: &Config) -> bool {
+    let address = roost_cluster::listener::local_connect_address(config.listen.http);
+    roost_local::get(address, "/healthz", PROBE_TIMEOUT)
         .await
         .is_ok()
 }
 
-fn processor() -> Finding {
-    match roost_server::node::check_processor() {
+fn check_cpu() -> Finding {
+    match roost_server::node::check_cpu_features() {
         Ok(()) => finding(
             Verdict::Good,
             "processor",
@@ -115,36 +115,40 @@ fn processor() -> Finding {
     }
 }
 
-fn open_files(config: &Config) -> Finding {
-    let wanted = config.session.sessions_max as u64 + FILES_MIN;
+fn check_open_files(config: &Config) -> Finding {
+    let required = config.session.sessions_max as u64 + FILES_MIN;
     match getrlimit(Resource::Nofile).maximum {
-        Some(most) if most < FILES_MIN => finding(
+        Some(limit) if limit < FILES_MIN => finding(
             Verdict::Fault,
             "open files",
-            format!("at most {most}; allow {wanted} (LimitNOFILE= in systemd, ulimit -Hn)"),
+            format!("at most {limit}; allow {required} (LimitNOFILE= in systemd, ulimit -Hn)"),
         ),
-        Some(most) if most < wanted => finding(
+        Some(limit) if limit < required => finding(
             Verdict::Warning,
             "open files",
-            format!("at most {most}, so fewer clients than session.sessions_max; allow {wanted}"),
+            format!(
+                "at most {limit}, so fewer clients than session.sessions_max; allow {required}"
+            ),
         ),
-        most => finding(
+        limit => finding(
             Verdict::Good,
             "open files",
-            most.map_or_else(|| "no limit".to_owned(), |most| format!("at most {most}")),
+            limit.map_or_else(|| "no limit".to_owned(), |limit| format!("at most {limit}")),
         ),
     }
 }
 
 /// The data directory, or the nearest one above it that exists.
-fn existing(directory: &Path) -> &Path {
-    let mut above = directory.ancestors();
-    above.find(|path| path.is_dir()).unwrap_or(Path::new("."))
+fn nearest_existing_dir(directory: &Path) -> &Path {
+    let mut ancestors = directory.ancestors();
+    ancestors
+        .find(|path| path.is_dir())
+        .unwrap_or(Path::new("."))
 }
 
-fn disk_room(config: &Config) -> Finding {
+fn check_disk_space(config: &Config) -> Finding {
     let reserve = u64::from(config.storage.disk_reserve_percent);
-    match disk_space(existing(&config.data_dir)) {
+    match disk_space(nearest_existing_dir(&config.data_dir)) {
         Ok(space) => {
             let free = space.available_bytes.saturating_mul(100) / space.total_bytes.max(1);
             let text = format!("{free}% of {} MiB are free", space.total_bytes >> 20);
@@ -162,16 +166,16 @@ fn disk_room(config: &Config) -> Finding {
     }
 }
 
-fn disk_syncs(data_dir: &Path) -> Finding {
+fn check_sync_latency(data_dir: &Path) -> Finding {
     let subject = "disk syncs";
-    let (done, measured) = mpsc::channel();
-    let directory = existing(data_dir).to_path_buf();
+    let (sender, receiver) = mpsc::channel();
+    let directory = nearest_existing_dir(data_dir).to_path_buf();
     // A separate thread, because a disk that hangs may block it for ever.
-    std::thread::spawn(move || done.send(measure_syncs(&directory)));
-    let mut times = match measured.recv_timeout(SYNCS_WITHIN) {
+    std::thread::spawn(move || sender.send(measure_syncs(&directory)));
+    let mut times = match receiver.recv_timeout(SYNC_TIMEOUT) {
         Ok(Ok(times)) => times,
         Err(_) => {
-            let text = format!("{SYNCS} syncs take over {SYNCS_WITHIN:?}: the disk hangs");
+            let text = format!("{SYNC_SAMPLES} syncs take over {SYNC_TIMEOUT:?}: the disk hangs");
             return finding(Verdict::Fault, subject, text);
         }
         Ok(Err(error)) => {
@@ -180,9 +184,9 @@ fn disk_syncs(data_dir: &Path) -> Finding {
         }
     };
     times.sort_unstable();
-    let (median, longest) = (times[times.len() / 2], times[times.len() - 1]);
-    let text = format!("median {median:.1?}, slowest {longest:.1?}");
-    if median > SYNC_GOOD {
+    let (median, slowest) = (times[times.len() / 2], times[times.len() - 1]);
+    let text = format!("median {median:.1?}, slowest {slowest:.1?}");
+    if median > SYNC_WARNING_THRESHOLD {
         finding(
             Verdict::Warning,
             subject,
@@ -195,22 +199,22 @@ fn disk_syncs(data_dir: &Path) -> Finding {
 
 /// Measures writes with a sync, like those of the write-ahead log.
 fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
-    let path = Scratch(directory.join(format!(".roost-doctor-{}", std::process::id())));
+    let path = ScratchFile(directory.join(format!(".roost-doctor-{}", std::process::id())));
     let file = File::create_new(&path.0)?;
-    (0..SYNCS)
+    (0..SYNC_SAMPLES)
         .map(|number| {
-            let begun = Instant::now();
+            let started = Instant::now();
             file.write_all_at(&[1; SYNC_BYTES], (number * SYNC_BYTES) as u64)?;
             file.sync_data()?;
-            Ok(begun.elapsed())
+            Ok(started.elapsed())
         })
         .collect()
 }
 
 /// A file that is removed when this value is dropped.
-struct Scratch(PathBuf);
+struct ScratchFile(PathBuf);
 
-impl Drop for Scratch {
+impl Drop for ScratchFile {
     fn drop(&mut self) {
         // A failure is ignored: nothing can be done here, and the file's name says what it is.
         let _ = fs::remove_file(&self.0);
@@ -218,14 +222,14 @@ impl Drop for Scratch {
 }
 
 /// Whether a time service keeps the clock right. Only the traces of the common services are known.
-fn clock() -> Finding {
-    let traces = [
+fn check_time_sync() -> Finding {
+    let markers = [
         "/run/systemd/timesync/synchronized",
         "/run/chrony",
         "/var/lib/ntpsec",
         "/var/lib/ntp",
     ];
-    if traces.iter().any(|trace| Path::new(trace).exists()) {
+    if markers.iter().any(|marker| Path::new(marker).exists()) {
         finding(Verdict::Good, "clock", "a time service was found")
     } else {
         finding(
@@ -236,7 +240,7 @@ fn clock() -> Finding {
     }
 }
 
-fn ports(config: &Config) -> Finding {
+fn check_ports(config: &Config) -> Finding {
     match roost_server::node::check_ports(config) {
         Ok(()) => finding(Verdict::Good, "ports", "all are free"),
         Err(error) => finding(Verdict::Fault, "ports", format!("{error:#}")),
@@ -244,7 +248,7 @@ fn ports(config: &Config) -> Finding {
 }
 
 /// Runs the node's own startup checks, then checks the certificate's expiry.
-async fn startup(config: &Config, now: SystemTime) -> Vec<Finding> {
+async fn check_startup(config: &Config, now: SystemTime) -> Vec<Finding> {
     let resources = match roost_server::node::preflight(config).await {
         Ok(resources) => resources,
         Err(error) => return vec![finding(Verdict::Fault, "startup", format!("{error:#}"))],
@@ -253,8 +257,8 @@ async fn startup(config: &Config, now: SystemTime) -> Vec<Finding> {
     let expiry = resources.certificate.map(|certificate| {
         let (verdict, text) = match certificate.check_expiry(now) {
             Ok(()) => (Verdict::Good, "does not expire soon".to_owned()),
-            Err(soon @ Expiry::Soon(_)) => (Verdict::Warning, soon.to_string()),
-            Err(expired @ Expiry::Expired(_)) => (Verdict::Fault, expired.to_string()),
+            Err(soon @ ExpiryWarning::Soon(_)) => (Verdict::Warning, soon.to_string()),
+            Err(expired @ ExpiryWarning::Expired(_)) => (Verdict::Fault, expired.to_string()),
         };
         finding(verdict, "certificate", text)
     });
@@ -264,16 +268,16 @@ async fn startup(config: &Config, now: SystemTime) -> Vec<Finding> {
 
 /// Checks the other initial nodes. A name that cannot be resolved is a fault: the cluster cannot be created. A node that does not
 /// listen is only a warning: it may not have started yet.
-async fn other_nodes(config: &Config) -> Vec<Finding> {
-    let own = config.advertised_peer();
+async fn check_peers(config: &Config) -> Vec<Finding> {
+    let own_address = config.advertised_peer();
     let others = config
         .cluster
         .initial_nodes
         .iter()
-        .filter(|node| **node != own);
+        .filter(|node| **node != own_address);
     let found = others.map(async |node| {
         let subject = "cluster.initial_nodes";
-        match timeout(ANSWER_WITHIN, lookup_host(node)).await {
+        match timeout(PROBE_TIMEOUT, lookup_host(node)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return finding(Verdict::Fault, subject, format!("{node}: {error}")),
             Err(_) => {
@@ -284,7 +288,7 @@ async fn other_nodes(config: &Config) -> Vec<Finding> {
                 );
             }
         }
-        match timeout(ANSWER_WITHIN, TcpStream::connect(node)).await {
+        match timeout(PROBE_TIMEOUT, TcpStream::connect(node)).await {
             Ok(Ok(_)) => finding(Verdict::Good, subject, format!("{node} listens")),
             Ok(Err(error)) => finding(
                 Verdict::Warning,
@@ -308,7 +312,7 @@ mod tests {
     use super::*;
 
     async fn faults(config: &Config, now: SystemTime) -> String {
-        let findings = startup(config, now).await.into_iter();
+        let findings = check_startup(config, now).await.into_iter();
         let faults = findings.filter(|found| found.verdict == Verdict::Fault);
         faults.map(|found| found.text).collect()
     }
@@ -319,9 +323,9 @@ mod tests {
         let mut config = Config::default();
         config.tls.certificate = directory.path().join("tls.crt");
         config.tls.key = directory.path().join("tls.key");
-        let made = SelfSigned::generate()?;
-        fs::write(&config.tls.certificate, made.certificate)?;
-        fs::write(&config.tls.key, made.key)?;
+        let generated = SelfSigned::generate()?;
+        fs::write(&config.tls.certificate, generated.certificate)?;
+        fs::write(&config.tls.key, generated.key)?;
         let now = SystemTime::now();
         assert_eq!(faults(&config, now).await, "");
 
@@ -338,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_key_file_is_a_fault() {
+    async fn missing_key_file_is_a_fault() {
         let mut config = Config::default();
         config.push.web_key_file = "/nonexistent/key.pem".into();
         let faults = faults(&config, SystemTime::now()).await;
@@ -346,12 +350,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_port_of_the_node_is_checked() -> io::Result<()> {
-        let taken = std::net::TcpListener::bind("127.0.0.1:0")?;
+    async fn checks_all_listen_ports() -> io::Result<()> {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         let mut config = Config::default();
         config.listen.client.set_port(0);
-        config.listen.web = taken.local_addr()?;
-        let found = ports(&config);
+        config.listen.web = listener.local_addr()?;
+        let found = check_ports(&config);
         assert_eq!(found.verdict, Verdict::Fault);
         assert!(found.text.contains("listen.web"), "{found:?}");
         Ok(())

@@ -40,7 +40,7 @@ impl Exit {
         }
     }
 
-    fn of(rejection: &ServerError) -> Self {
+    fn from_rejection(rejection: &ServerError) -> Self {
         match rejection.code {
             Code::Unauthenticated
             | Code::RegisteredElsewhere
@@ -80,20 +80,22 @@ impl Failure {
     }
 
     /// A time-out. `trouble` is what the client has last heard: it decides whether the servers are to blame.
-    pub(crate) fn timed_out(what: &str, trouble: Option<&ConnectionState>) -> Self {
-        let no_majority = |rejection: &ServerError| rejection.code == Code::Unavailable;
-        match trouble {
-            None => Self::new(Exit::TimedOut, what),
-            Some(ConnectionState::Rejected(rejection)) if !no_majority(rejection) => {
-                Self::new(Exit::TimedOut, format!("{what} ({rejection})"))
+    pub(crate) fn timed_out(message: &str, connection_state: Option<&ConnectionState>) -> Self {
+        let is_quorum_lost = |rejection: &ServerError| rejection.code == Code::Unavailable;
+        match connection_state {
+            None => Self::new(Exit::TimedOut, message),
+            Some(ConnectionState::Rejected(rejection)) if !is_quorum_lost(rejection) => {
+                Self::new(Exit::TimedOut, format!("{message} ({rejection})"))
             }
             Some(ConnectionState::Rejected(rejection)) => Self::new(
                 Exit::Unavailable,
-                format!("{what}: the shard has no majority ({rejection}); see `roost status`"),
+                format!("{message}: the shard has no majority ({rejection}); see `roost status`"),
             ),
-            Some(ConnectionState::Disconnected(why)) => Self::new(
+            Some(ConnectionState::Disconnected(reason)) => Self::new(
                 Exit::Unavailable,
-                format!("{what}: no server answers ({why}); check --server, or start `roost dev`"),
+                format!(
+                    "{message}: no server answers ({reason}); check --server, or start `roost dev`"
+                ),
             ),
         }
     }
@@ -122,7 +124,7 @@ impl From<Error> for Failure {
             Error::Unauthenticated(_) => Exit::Credentials,
             Error::Rejected(rejection) => return rejection.clone().into(),
             Error::Displaced => Exit::Rejected,
-            Error::Ended(rejection) => Exit::of(rejection),
+            Error::SessionTerminated(rejection) => Exit::from_rejection(rejection),
             Error::Unreachable(_) => Exit::Unavailable,
             Error::Invalid(_) => Exit::Usage,
             _ => Exit::Internal,
@@ -138,12 +140,12 @@ impl From<ServerError> for Failure {
             message += "; check --server, or start `roost dev`";
         }
         // Shorter pauses are for programs.
-        let pause = rejection.retry_after.map_or(0, |pause| pause.as_secs());
-        if pause > 0 {
-            let pause = humantime::format_duration(Duration::from_secs(pause));
-            message += &format!("; try again in {pause}");
+        let delay = rejection.retry_after.map_or(0, |delay| delay.as_secs());
+        if delay > 0 {
+            let delay = humantime::format_duration(Duration::from_secs(delay));
+            message += &format!("; try again in {delay}");
         }
-        Self::new(Exit::of(&rejection), message)
+        Self::new(Exit::from_rejection(&rejection), message)
     }
 }
 
@@ -172,9 +174,9 @@ impl From<AdminError> for Failure {
 impl From<CredentialsError> for Failure {
     fn from(error: CredentialsError) -> Self {
         let exit = match &error {
-            CredentialsError::Name(_)
+            CredentialsError::InvalidName(_)
             | CredentialsError::Ambiguous { .. }
-            | CredentialsError::Exists(_) => Exit::Usage,
+            | CredentialsError::AlreadyExists(_) => Exit::Usage,
             _ => Exit::Credentials,
         };
         Self::new(exit, error.to_string())

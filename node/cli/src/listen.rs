@@ -9,14 +9,14 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use roost_client::wire::v1::Envelope;
 use roost_client::{
     AttachOptions, Client, ConnectionState, Cursor, Entries, Error, File, Incoming, Lagged,
-    Receipt, Source, file_of,
+    MessageSource, Receipt, message_file,
 };
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::connection_args::{ServerArgs, Who, parse_duration};
+use crate::connection_args::{Identity, ServerArgs, parse_duration};
 use crate::exit_code::{Exit, Failure};
 use crate::output;
-use crate::signals::Stop;
+use crate::signals::ShutdownSignal;
 
 /// Maximum number of entries that are printed before they are flushed and acknowledged.
 const BATCH_MAX: usize = 256;
@@ -35,7 +35,7 @@ messages arrive as the server sends without acknowledgement: 1,024 messages or 4
 pub(crate) struct Args {
     /// The user. DEVICE may be left out if the account has only one device here. A newer listener displaces an older one.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    receiver: Who,
+    receiver: Identity,
     /// End after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
@@ -62,19 +62,19 @@ pub(crate) struct Args {
 }
 
 #[derive(Default)]
-struct Printed {
+struct PrintState {
     messages: u64,
     /// All entries up to here are printed and may be acknowledged.
     up_to: Option<Cursor>,
     /// The last message of each sender or group in this batch.
-    sources: Vec<(Source, Cursor)>,
+    sources: Vec<(MessageSource, Cursor)>,
     /// The files of this batch, with their senders.
     files: Vec<(String, File)>,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     let deadline = args.timeout.map(|timeout| Instant::now() + timeout);
-    let mut stop = Stop::listen()?;
+    let mut stop = ShutdownSignal::listen()?;
     let mut attach = AttachOptions::default();
     if args.no_ack {
         attach.window_entries = PEEK_ENTRIES_MAX;
@@ -84,22 +84,22 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     let client = Client::connect(options)?;
     let (mut entries, mut receipts) = (client.entries(), client.receipts());
     let mut reads = FuturesUnordered::new();
-    let mut printed = Printed::default();
-    let mut late = false;
+    let mut printed = PrintState::default();
+    let mut timed_out = false;
     while args.count.is_none_or(|count| printed.messages < count) {
         tokio::select! {
             biased;
             () = stop.wait() => break,
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                late = true;
+                timed_out = true;
                 break;
             }
             Some(incoming) = entries.next() => {
-                batch(&args, &mut entries, incoming, &mut printed)?;
+                print_batch(&args, &mut entries, incoming, &mut printed)?;
                 let files = std::mem::take(&mut printed.files);
                 if let Some(directory) = &args.save {
                     tokio::select! {
-                        saved = save(&args, server, directory, files) => saved?,
+                        saved = save_files(&args, server, directory, files) => saved?,
                         // The messages are not acknowledged, and come again.
                         () = stop.wait() => return Ok(Exit::Done),
                     }
@@ -128,32 +128,37 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     match timeout(FLUSH_TIMEOUT, flush).await {
         Ok(flushed) => flushed?,
         Err(_) => {
-            let what = "the printed messages are not acknowledged and will be sent again";
-            return Err(Failure::timed_out(what, client.trouble().as_ref()));
+            let message = "the printed messages are not acknowledged and will be sent again";
+            return Err(Failure::timed_out(
+                message,
+                client.connection_state().as_ref(),
+            ));
         }
     }
     drop(reads);
-    let trouble = client.trouble();
+    let connection_state = client.connection_state();
     client.close().await;
-    finish(&args, late, printed.messages, trouble)
+    finish(&args, timed_out, printed.messages, connection_state)
 }
 
 /// Saves files. One that is no longer there is only reported.
-async fn save(
+async fn save_files(
     args: &Args,
     server: &ServerArgs,
     directory: &Path,
     files: Vec<(String, File)>,
 ) -> Result<(), Failure> {
     for (from, file) in files {
-        let account = server.own_account(&args.receiver)?;
-        let shown = output::Progress::new("downloaded");
-        let saving = account.download(&from, &file, directory, |done, all| shown.show(done, all));
-        match saving.await {
-            Ok(path) => eprintln!("saved {}", output::printable(&path.to_string_lossy())),
+        let account = server.account_client(&args.receiver)?;
+        let progress = output::Progress::new("downloaded");
+        let download = account.download(&from, &file, directory, |done, total| {
+            progress.update(done, total)
+        });
+        match download.await {
+            Ok(path) => eprintln!("saved {}", output::sanitize(&path.to_string_lossy())),
             // The next attempt would get the same answer.
             Err(Error::Rejected(rejection)) if !rejection.retryable => {
-                let name = output::printable(&file.name);
+                let name = output::sanitize(&file.name);
                 eprintln!("{name} is not saved: {rejection}");
             }
             Err(error) => return Err(error.into()),
@@ -164,27 +169,30 @@ async fn save(
 
 fn finish(
     args: &Args,
-    late: bool,
+    timed_out: bool,
     messages: u64,
-    trouble: Option<ConnectionState>,
+    connection_state: Option<ConnectionState>,
 ) -> Result<Exit, Failure> {
-    let disconnected = matches!(trouble, Some(ConnectionState::Disconnected(_)));
+    let disconnected = matches!(connection_state, Some(ConnectionState::Disconnected(_)));
     match args.count {
-        Some(count) if late => {
-            let what = format!("only {messages} of {count} messages arrived in time");
-            Err(Failure::timed_out(&what, trouble.as_ref()))
+        Some(count) if timed_out => {
+            let message = format!("only {messages} of {count} messages arrived in time");
+            Err(Failure::timed_out(&message, connection_state.as_ref()))
         }
-        None if late && disconnected => Err(Failure::timed_out("cannot listen", trouble.as_ref())),
+        None if timed_out && disconnected => Err(Failure::timed_out(
+            "cannot listen",
+            connection_state.as_ref(),
+        )),
         _ => Ok(Exit::Done),
     }
 }
 
 /// Prints `first` and the entries that have already arrived, and flushes them. `printed` then says what may be acknowledged.
-fn batch(
+fn print_batch(
     args: &Args,
     entries: &mut Entries,
     first: Incoming,
-    printed: &mut Printed,
+    printed: &mut PrintState,
 ) -> std::io::Result<()> {
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let mut next = Some(first);
@@ -205,7 +213,7 @@ fn batch(
     out.flush()
 }
 
-impl Printed {
+impl PrintState {
     fn print(
         &mut self,
         args: &Args,
@@ -215,27 +223,27 @@ impl Printed {
         let cursor = incoming.cursor();
         match incoming {
             Incoming::Delivery(delivery) => {
-                writeln!(out, "{}", output::delivery(delivery, args.json))?;
+                writeln!(out, "{}", output::format_delivery(delivery, args.json))?;
                 self.messages += 1;
-                self.note_file(&delivery.envelope);
-                let source = Source::from(&delivery.envelope);
+                self.record_file(&delivery.envelope);
+                let source = MessageSource::from(&delivery.envelope);
                 self.sources
-                    .retain(|(known, _)| known.name() != source.name());
+                    .retain(|(existing, _)| existing.name() != source.name());
                 self.sources.push((source, cursor));
             }
             Incoming::Copy(copy) => {
-                writeln!(out, "{}", output::delivery(copy, args.json))?;
-                self.note_file(&copy.envelope);
+                writeln!(out, "{}", output::format_delivery(copy, args.json))?;
+                self.record_file(&copy.envelope);
             }
-            Incoming::Notice(notice) => eprintln!("{}", output::notice(notice)),
+            Incoming::Notice(notice) => eprintln!("{}", output::format_notice(notice)),
             Incoming::Skipped { own: true, .. } => {}
             Incoming::Skipped { first, .. } => {
-                eprintln!("{}", output::skipped(*first, cursor));
+                eprintln!("{}", output::format_skipped(*first, cursor));
             }
             Incoming::Missing { first, .. } => {
                 eprintln!(
                     "{}",
-                    output::range("acknowledged by another session", *first, cursor)
+                    output::format_range("acknowledged by another session", *first, cursor)
                 );
             }
         }
@@ -243,8 +251,8 @@ impl Printed {
         Ok(())
     }
 
-    fn note_file(&mut self, envelope: &Envelope) {
-        let file = file_of(envelope);
+    fn record_file(&mut self, envelope: &Envelope) {
+        let file = message_file(envelope);
         self.files
             .extend(file.map(|file| (envelope.from.clone(), file)));
     }
@@ -263,7 +271,7 @@ fn print_receipt(
         }
     };
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{}", output::receipt(&receipt, args.json))?;
+    writeln!(out, "{}", output::format_receipt(&receipt, args.json))?;
     out.flush()?;
     if !args.no_ack {
         client.ack_receipts(receipt.revision);

@@ -50,7 +50,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[derive(Debug, Parser)]
 #[command(
     name = "roost",
-    version = version::text(),
+    version = version::long_version(),
     after_help = exit_code::HELP,
     disable_help_subcommand = true,
     propagate_version = false
@@ -135,7 +135,7 @@ impl Command {
 fn main() -> ExitCode {
     let cli = match parse(std::env::args_os()) {
         Ok(cli) => cli,
-        Err(error) => return usage(&error),
+        Err(error) => return report_parse_error(&error),
     };
     let result = run(cli);
     if let Err(failure) = &result {
@@ -149,11 +149,11 @@ fn main() -> ExitCode {
 }
 
 /// Parses the command line. Commands for administrators use other ports than clients, so they ignore `ROOST_SERVER`.
-fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
-    let mut matches = Cli::command().try_get_matches_from(words)?;
-    let is_given = matches.value_source("server") == Some(ValueSource::CommandLine);
+fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+    let mut matches = Cli::command().try_get_matches_from(args)?;
+    let is_server_explicit = matches.value_source("server") == Some(ValueSource::CommandLine);
     let mut cli = Cli::from_arg_matches_mut(&mut matches)?;
-    if cli.command.is_administrative() && !is_given {
+    if cli.command.is_administrative() && !is_server_explicit {
         cli.server.server.clear();
     }
     Ok(cli)
@@ -198,7 +198,7 @@ fn run(cli: Cli) -> Result<Exit, Failure> {
             Command::Backup(args) => backup::run(args, &server).await,
             Command::Restore(args) => backup::restore(args).await,
             Command::Bucket(args) => bucket::run(args, &server).await,
-            Command::AdminToken(args) => token::change(args, &server).await,
+            Command::AdminToken(args) => token::rotate(args, &server).await,
             Command::Token => token::run(),
             Command::Completions(_) => Ok(Exit::Done),
         }
@@ -216,9 +216,9 @@ fn worker_threads() -> usize {
 }
 
 /// Prints help or the version if the user asked for them or gave no command. Everything else is a usage error of one line.
-fn usage(error: &clap::Error) -> ExitCode {
+fn report_parse_error(error: &clap::Error) -> ExitCode {
     if error.use_stderr() && error.kind() != ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        eprintln!("roost: {}", Failure::usage(complaint(error)));
+        eprintln!("roost: {}", Failure::usage(format_usage_error(error)));
     } else {
         // If printing fails, there is no way left to report it.
         let _ = error.print();
@@ -231,16 +231,16 @@ fn usage(error: &clap::Error) -> ExitCode {
 }
 
 /// The parser's message without the usage text, which is in the help.
-fn complaint(error: &clap::Error) -> String {
+fn format_usage_error(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let paragraphs = text.trim_start_matches("error: ").split("\n\n");
-    let told: Vec<&str> = paragraphs
+    let parts: Vec<&str> = paragraphs
         .map(str::trim)
         .take_while(|paragraph| {
             !paragraph.starts_with("Usage:") && !paragraph.starts_with("For more information")
         })
         .collect();
-    format!("{}; see --help", told.join("; "))
+    format!("{}; see --help", parts.join("; "))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use roost_base::config;
 use roost_base::config::Config;
 use roost_server::node;
-use roost_server::node::Ended;
+use roost_server::node::ExitReason;
 
 use crate::exit_code::{Exit, Failure};
 
@@ -16,7 +16,7 @@ use crate::exit_code::{Exit, Failure};
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "\
-Settings come from the defaults, the file, variables like ROOST_RAFT__ELECTION_MS=500, and --set; later ones win. An
+Settings come from the defaults, the file, variables like ROOST_RAFT__ELECTION_TIMEOUT_MS=500, and --set; later ones win. An
 unknown setting is an error in each of these places. SIGTERM and Ctrl-C drain the node and stop it. SIGHUP reads the
 file again, for limits, rates and log.filter."
 )]
@@ -46,8 +46,8 @@ impl Settings {
         Config::load(self.config.as_deref(), environment(), self.set.clone())
     }
 
-    fn load_again(&self, running: &Config) -> Result<Config, config::Error> {
-        running.load_again(self.config.as_deref(), environment(), self.set.clone())
+    fn reload(&self, running: &Config) -> Result<Config, config::Error> {
+        running.load_for_reload(self.config.as_deref(), environment(), self.set.clone())
     }
 }
 
@@ -65,23 +65,23 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         write!(std::io::stdout(), "{}", config.dump())?;
         return Ok(Exit::Done);
     }
-    let load = move |running: &Config| args.settings.load_again(running);
-    match node::run(config, crate::version::PROGRAM, Arc::new(load)).await {
-        Ok(Ended::Stopped) => Ok(Exit::Done),
-        Ok(Ended::Failed) => Err(Failure::internal(
+    let load = move |running: &Config| args.settings.reload(running);
+    match node::run(config, crate::version::BUILD_VERSION, Arc::new(load)).await {
+        Ok(ExitReason::Stopped) => Ok(Exit::Done),
+        Ok(ExitReason::Failed) => Err(Failure::internal(
             "the node had to stop; its log says why, and what to check before it starts again",
         )),
-        Err(error) => Err(Failure::new(exit(&error), format!("{error:#}"))),
+        Err(error) => Err(Failure::new(exit_for_error(&error), format!("{error:#}"))),
     }
 }
 
 /// An address on which the node cannot listen is an error of the config, and so are settings that its cluster does not have.
-fn exit(error: &anyhow::Error) -> Exit {
-    let rejected = [ErrorKind::AddrInUse, ErrorKind::AddrNotAvailable];
+fn exit_for_error(error: &anyhow::Error) -> Exit {
+    let bind_errors = [ErrorKind::AddrInUse, ErrorKind::AddrNotAvailable];
     let kinds = error.chain().filter_map(|cause| cause.downcast_ref());
     if kinds
         .map(io::Error::kind)
-        .any(|kind| rejected.contains(&kind))
+        .any(|kind| bind_errors.contains(&kind))
         || error.is::<config::Error>()
     {
         Exit::Usage

@@ -14,7 +14,7 @@ use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
 /// Interval between two looks at a node that leaves.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
@@ -56,15 +56,19 @@ pub(crate) struct NodeArgs {
 pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
     match action {
         Action::List { json, admin } => list(json, &admin.admin(server)?).await,
-        Action::Drain(node) => set(&node, NodeState::Drained, "is drained", server).await,
-        Action::Resume(node) => set(&node, NodeState::Serving, "serves again", server).await,
+        Action::Drain(node) => set_state(&node, NodeState::Drained, "is drained", server).await,
+        Action::Resume(node) => set_state(&node, NodeState::Serving, "serves again", server).await,
         Action::Remove {
             node,
             dry_run: true,
             ..
         } => {
-            let losses = node.admin.admin(server)?.losses_with(&node.name).await?;
-            write!(std::io::stdout(), "{}", losses_text(&losses))?;
+            let losses = node
+                .admin
+                .admin(server)?
+                .preview_node_loss(&node.name)
+                .await?;
+            write!(std::io::stdout(), "{}", format_losses(&losses))?;
             Ok(Exit::Done)
         }
         Action::Remove { node, lost, .. } => {
@@ -78,15 +82,15 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
     }
 }
 
-async fn set(
+async fn set_state(
     node: &NodeArgs,
     state: NodeState,
-    done: &str,
+    outcome: &str,
     server: &ServerArgs,
 ) -> Result<Exit, Failure> {
     let admin = node.admin.admin(server)?;
     admin.set_node_state(&node.name, state).await?;
-    writeln!(std::io::stdout(), "{} {done}", node.name)?;
+    writeln!(std::io::stdout(), "{} {outcome}", node.name)?;
     Ok(Exit::Done)
 }
 
@@ -95,36 +99,36 @@ async fn list(as_json: bool, admin: &Admin) -> Result<Exit, Failure> {
     let mut out = std::io::stdout().lock();
     if as_json {
         for node in &status.nodes {
-            let held = Held::of(&status, node);
+            let usage = ReplicaCounts::for_node(&status, node);
             let line = json!({
-                "name": node.name, "id": node.id, "address": node.address, "zone": node.zone, "state": state(node),
-                "ready": node.ready, "replicas": held.replicas, "leaders": held.leaders, "arriving": held.arriving,
+                "name": node.name, "id": node.id, "address": node.address, "zone": node.zone, "state": state_name(node),
+                "ready": node.ready, "replicas": usage.replicas, "leaders": usage.leaders, "arriving": usage.arriving,
                 "blocked_reason": node.blocked_reason, "waits_for": node.waits_for,
             });
             writeln!(out, "{line}")?;
         }
         return Ok(Exit::Done);
     }
-    write!(out, "{}", table(&status))?;
+    write!(out, "{}", format_table(&status))?;
     Ok(Exit::Done)
 }
 
 /// The nodes as a table, and below it what keeps nodes from leaving.
-pub(crate) fn table(status: &StatusResponse) -> String {
-    let head = ["NAME", "STATE", "ZONE", "REPLICAS", "LEADERS", "ARRIVING"].map(str::to_owned);
+pub(crate) fn format_table(status: &StatusResponse) -> String {
+    let header = ["NAME", "STATE", "ZONE", "REPLICAS", "LEADERS", "ARRIVING"].map(str::to_owned);
     let rows = status.nodes.iter().map(|node| {
-        let held = Held::of(status, node);
+        let usage = ReplicaCounts::for_node(status, node);
         let zone = if node.zone.is_empty() {
             "-"
         } else {
             &node.zone
         };
         let state = if node.ready {
-            state(node).to_owned()
+            state_name(node).to_owned()
         } else {
-            format!("{}, not ready", state(node))
+            format!("{}, not ready", state_name(node))
         };
-        let counts = [held.replicas, held.leaders, held.arriving].map(|count| count.to_string());
+        let counts = [usage.replicas, usage.leaders, usage.arriving].map(|count| count.to_string());
         let [replicas, leaders, arriving] = counts;
         [
             node.name.clone(),
@@ -135,7 +139,7 @@ pub(crate) fn table(status: &StatusResponse) -> String {
             arriving,
         ]
     });
-    let rows: Vec<[String; 6]> = std::iter::once(head).chain(rows).collect();
+    let rows: Vec<[String; 6]> = std::iter::once(header).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let widths: Vec<usize> = (0..6).map(|column| width(column).unwrap_or(0)).collect();
     let mut text = String::new();
@@ -165,9 +169,9 @@ pub(crate) fn table(status: &StatusResponse) -> String {
 }
 
 /// What shards would lose, one a line.
-pub(crate) fn losses_text(losses: &[ShardLoss]) -> String {
+pub(crate) fn format_losses(losses: &[ShardLoss]) -> String {
     let lines = losses.iter();
-    let lines = lines.map(|of| format!("shard {}: {}\n", ShardId(of.shard), of.loss));
+    let lines = lines.map(|loss| format!("shard {}: {}\n", ShardId(loss.shard), loss.loss));
     match losses {
         [] => "no shard would lose anything\n".to_owned(),
         _ => lines.collect(),
@@ -175,15 +179,15 @@ pub(crate) fn losses_text(losses: &[ShardLoss]) -> String {
 }
 
 /// What a node holds, in numbers.
-struct Held {
+struct ReplicaCounts {
     replicas: usize,
     leaders: usize,
     /// Replicas that are moving to the node or are being replaced there.
     arriving: usize,
 }
 
-impl Held {
-    fn of(status: &StatusResponse, node: &Node) -> Self {
+impl ReplicaCounts {
+    fn for_node(status: &StatusResponse, node: &Node) -> Self {
         let shards = &status.shards;
         let replicas = shards.iter().flat_map(|shard| &shard.replicas);
         Self {
@@ -195,13 +199,13 @@ impl Held {
             arriving: status
                 .moves
                 .iter()
-                .filter(|order| order.node == node.id)
+                .filter(|replica_move| replica_move.node == node.id)
                 .count(),
         }
     }
 }
 
-fn state(node: &Node) -> &'static str {
+fn state_name(node: &Node) -> &'static str {
     match node.state() {
         NodeState::Drained => "drained",
         NodeState::Leaving => "leaving",
@@ -213,13 +217,13 @@ fn state(node: &Node) -> &'static str {
 /// Removes a node, and waits until the cluster no longer knows it.
 async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Failure> {
     let id = admin.set_node_state(name, state).await?;
-    let mut told = String::new();
+    let mut last_progress = String::new();
     loop {
         let status = match admin.status().await {
             Ok(status) => status,
             // Leaders change meanwhile, and the node that answers may be the one that leaves.
             Err(AdminError::Unavailable(_)) => {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -228,34 +232,37 @@ async fn remove(name: &str, state: NodeState, admin: &Admin) -> Result<Exit, Fai
             break;
         };
         if node.state() != state {
-            let why = format!("{name} no longer leaves: it was resumed");
-            return Err(Failure::new(Exit::Rejected, why));
+            let reason = format!("{name} no longer leaves: it was resumed");
+            return Err(Failure::new(Exit::Rejected, reason));
         }
         if state == NodeState::Lost && !node.blocked_reason.is_empty() {
-            let obstacle = &node.blocked_reason;
+            let blocked_reason = &node.blocked_reason;
             writeln!(
                 std::io::stdout(),
-                "{name} counts as lost, and its disk is rejected from now on; {obstacle}"
+                "{name} counts as lost, and its disk is rejected from now on; {blocked_reason}"
             )?;
             return Ok(Exit::Done);
         }
-        let left = Held::of(&status, node).replicas;
-        let mut progress = format!("{name}: {left} replicas left");
-        for why in [&node.blocked_reason, &node.waits_for] {
-            if !why.is_empty() {
-                progress += &format!("; {why}");
+        let remaining = ReplicaCounts::for_node(&status, node).replicas;
+        let mut progress = format!("{name}: {remaining} replicas left");
+        for reason in [&node.blocked_reason, &node.waits_for] {
+            if !reason.is_empty() {
+                progress += &format!("; {reason}");
             }
         }
-        if progress != told {
+        if progress != last_progress {
             eprintln!("{progress}");
-            told = progress;
+            last_progress = progress;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let next = match state {
+    let next_step = match state {
         NodeState::Lost => "its disk is rejected from now on",
         _ => "stop it, and delete its data directory",
     };
-    writeln!(std::io::stdout(), "{name} has left the cluster; {next}")?;
+    writeln!(
+        std::io::stdout(),
+        "{name} has left the cluster; {next_step}"
+    )?;
     Ok(Exit::Done)
 }

@@ -5,8 +5,8 @@ use std::io::IsTerminal as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use roost_client::{
-    Answer, Cursor, Delivery, Envelope, Kind, LOST_RANGE_MIN, Receipt, Reference, Relation, Status,
-    text_of,
+    Cursor, Delivery, Envelope, Kind, LOST_RANGE_MIN, Receipt, Reference, Relation, SendResult,
+    Status, message_text,
 };
 use roost_state::shard::DROPPED_SEQ;
 use serde::Serialize;
@@ -17,29 +17,33 @@ const BAR_CELLS: u64 = 30;
 
 /// Shows on a terminal how far a file is.
 pub(crate) struct Progress {
-    what: &'static str,
-    is_shown: bool,
+    label: &'static str,
+    is_enabled: bool,
 }
 
 impl Progress {
-    pub(crate) fn new(what: &'static str) -> Self {
-        let is_shown = std::io::stderr().is_terminal();
-        Self { what, is_shown }
+    pub(crate) fn new(label: &'static str) -> Self {
+        let is_enabled = std::io::stderr().is_terminal();
+        Self { label, is_enabled }
     }
 
-    pub(crate) fn show(&self, done: u64, all: u64) {
-        if self.is_shown {
-            let end = if done == all { "\n" } else { "" };
-            let full = (done * BAR_CELLS / all.max(1)) as usize;
-            let bar = "#".repeat(full) + &"-".repeat(BAR_CELLS as usize - full);
-            eprint!("\r{} [{bar}] {} %{end}", self.what, done * 100 / all.max(1));
+    pub(crate) fn update(&self, done: u64, total: u64) {
+        if self.is_enabled {
+            let end = if done == total { "\n" } else { "" };
+            let filled = (done * BAR_CELLS / total.max(1)) as usize;
+            let bar = "#".repeat(filled) + &"-".repeat(BAR_CELLS as usize - filled);
+            eprint!(
+                "\r{} [{bar}] {} %{end}",
+                self.label,
+                done * 100 / total.max(1)
+            );
         }
     }
 }
 
 /// The result of one sent message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Sent {
+pub(crate) struct SendOutput {
     pub(crate) id: String,
     pub(crate) to: String,
     /// `accepted`, `delivered`, `read`, `expired`, `rejected`, or `unknown` when no answer came in time.
@@ -51,7 +55,7 @@ pub(crate) struct Sent {
 }
 
 /// Why entries of the user's queue are skipped.
-const SKIPPED: &str =
+const SKIPPED_REASON: &str =
     "expired, or sent by this device, or received by another device and removed from a full queue";
 
 /// The status of a message without an answer.
@@ -60,16 +64,16 @@ pub(crate) const UNKNOWN: &str = "unknown";
 /// The code of a client-side time-out. The protocol has no such code.
 pub(crate) const TIMED_OUT: &str = "TIMED_OUT";
 
-impl Sent {
-    pub(crate) fn of(response: &Answer) -> Self {
+impl SendOutput {
+    pub(crate) fn from_response(response: &SendResult) -> Self {
         Self {
             id: response.id.clone(),
             to: response.to.clone(),
-            status: status(response.status),
+            status: status_name(response.status),
             // A blocked sender is not told.
             seq: response
-                .place
-                .map(|place| place.seq)
+                .message_ref
+                .map(|message_ref| message_ref.seq)
                 .filter(|seq| *seq != DROPPED_SEQ),
             code: response
                 .error
@@ -93,7 +97,7 @@ impl Sent {
         }
     }
 
-    pub(crate) fn line(&self, as_json: bool) -> String {
+    pub(crate) fn to_line(&self, as_json: bool) -> String {
         if as_json {
             return to_json(self);
         }
@@ -102,8 +106,8 @@ impl Sent {
             line += &format!(" seq {seq}");
         }
         if let Some(code) = &self.code {
-            let again = if self.retryable { ", try again" } else { "" };
-            line += &format!(" ({code}{again})");
+            let retry_hint = if self.retryable { ", try again" } else { "" };
+            line += &format!(" ({code}{retry_hint})");
         }
         line
     }
@@ -112,11 +116,13 @@ impl Sent {
 /// A message to the user or to a group, or a copy of a message that another device of the user has sent. A copy has a recipient.
 ///
 /// The first number is that by which `roost send --reply` and the like name the message. In a group it is the same for all members.
-pub(crate) fn delivery(delivery: &Delivery, as_json: bool) -> String {
+pub(crate) fn format_delivery(delivery: &Delivery, as_json: bool) -> String {
     let envelope = &delivery.envelope;
-    let seq = envelope.message_ref.map_or(delivery.seq, |place| place.seq);
+    let seq = envelope
+        .message_ref
+        .map_or(delivery.seq, |message_ref| message_ref.seq);
     if !as_json {
-        let body = body(envelope);
+        let body = format_body(envelope);
         let to = if envelope.to.is_empty() {
             &envelope.group
         } else {
@@ -124,11 +130,11 @@ pub(crate) fn delivery(delivery: &Delivery, as_json: bool) -> String {
         };
         let to = match &to[..] {
             "" => String::new(),
-            to => format!(" -> {}", printable(to)),
+            to => format!(" -> {}", sanitize(to)),
         };
         return format!(
             "{seq} {}/{}{to}: {body}",
-            printable(&envelope.from),
+            sanitize(&envelope.from),
             envelope.device
         );
     }
@@ -152,20 +158,20 @@ pub(crate) fn delivery(delivery: &Delivery, as_json: bool) -> String {
     if !envelope.group.is_empty() {
         fields["group"] = envelope.group.clone().into();
     }
-    if let Some(place) = envelope.message_ref {
-        fields["message_ref"] = place.seq.into();
+    if let Some(message_ref) = envelope.message_ref {
+        fields["message_ref"] = message_ref.seq.into();
     }
-    if let Some(about) = &envelope.relates_to {
+    if let Some(relates_to) = &envelope.relates_to {
         fields["relates_to"] = json!({
-            "relation": relation(about),
-            "author": about.author,
-            "seq": about.message_ref.unwrap_or_default().seq,
+            "relation": relation_name(relates_to),
+            "author": relates_to.author,
+            "seq": relates_to.message_ref.unwrap_or_default().seq,
         });
     }
     if envelope.is_redacted {
         fields["is_redacted"] = true.into();
     }
-    match text_of(envelope) {
+    match message_text(envelope) {
         Some(text) => fields["body"] = text.into(),
         None => fields["body_base64"] = STANDARD.encode(&envelope.body).into(),
     }
@@ -173,23 +179,23 @@ pub(crate) fn delivery(delivery: &Delivery, as_json: bool) -> String {
 }
 
 /// What a message says, for people.
-pub(crate) fn body(envelope: &Envelope) -> String {
-    let text = match text_of(envelope) {
+pub(crate) fn format_body(envelope: &Envelope) -> String {
+    let text = match message_text(envelope) {
         _ if envelope.is_redacted => "(edited or deleted)".to_owned(),
-        Some(text) => printable(&text),
+        Some(text) => sanitize(&text),
         None => format!("({} bytes)", envelope.body.len()),
     };
     match &envelope.relates_to {
-        Some(about) => {
-            let seq = about.message_ref.unwrap_or_default().seq;
-            format!("({} of {seq}) {text}", relation(about))
+        Some(relates_to) => {
+            let seq = relates_to.message_ref.unwrap_or_default().seq;
+            format!("({} of {seq}) {text}", relation_name(relates_to))
         }
         None => text,
     }
 }
 
-fn relation(about: &Reference) -> &'static str {
-    match about.relation() {
+fn relation_name(relates_to: &Reference) -> &'static str {
+    match relates_to.relation() {
         Relation::Reply => "reply",
         Relation::Reaction => "reaction",
         Relation::Edit => "edit",
@@ -199,20 +205,20 @@ fn relation(about: &Reference) -> &'static str {
 }
 
 /// News about the user's account, as a line for people.
-pub(crate) fn notice(notice: &Delivery) -> String {
-    printable(&roost_client::notice_text(&notice.envelope))
+pub(crate) fn format_notice(notice: &Delivery) -> String {
+    sanitize(&roost_client::notice_text(&notice.envelope))
 }
 
 /// A receipt as a line. In JSON, the field `receipt` distinguishes it from an entry.
-pub(crate) fn receipt(receipt: &Receipt, as_json: bool) -> String {
+pub(crate) fn format_receipt(receipt: &Receipt, as_json: bool) -> String {
     let pairs = |ranges: &[(u64, u64)]| -> Vec<Value> {
         let ranges = ranges.iter();
         ranges.map(|(first, last)| json!([first, last])).collect()
     };
-    let exactly = pairs(&receipt.exactly);
+    let exactly = pairs(&receipt.ranges);
     if as_json {
         return json!({
-            "receipt": status(receipt.status),
+            "receipt": status_name(receipt.status),
             "peer": receipt.peer,
             "incarnation": receipt.incarnation,
             "up_to_seq": receipt.up_to_seq,
@@ -221,35 +227,35 @@ pub(crate) fn receipt(receipt: &Receipt, as_json: bool) -> String {
         })
         .to_string();
     }
-    let what = match receipt.status {
+    let range_text = match receipt.status {
         _ if receipt.up_to_seq == 0 => exactly.iter().map(ToString::to_string).collect(),
         _ => format!("up to {}", receipt.up_to_seq),
     };
     format!(
-        "* {} {}: {what}",
-        printable(&receipt.peer),
-        status(receipt.status)
+        "* {} {}: {range_text}",
+        sanitize(&receipt.peer),
+        status_name(receipt.status)
     )
 }
 
 /// A range of entries that this device does not get, as a line for people.
-pub(crate) fn skipped(first: u64, end: Cursor) -> String {
+pub(crate) fn format_skipped(first: u64, end: Cursor) -> String {
     if end.seq - first < LOST_RANGE_MIN {
-        range(SKIPPED, first, end)
+        format_range(SKIPPED_REASON, first, end)
     } else {
         "the server has lost some data, and messages may be missing".to_owned()
     }
 }
 
 /// A range of the user's queue without messages, as a line for people.
-pub(crate) fn range(word: &str, first: u64, end: Cursor) -> String {
+pub(crate) fn format_range(label: &str, first: u64, end: Cursor) -> String {
     match end.seq {
-        last if last == first => format!("{word}: {first}"),
-        last => format!("{word}: {first} to {last}"),
+        last if last == first => format!("{label}: {first}"),
+        last => format!("{label}: {first} to {last}"),
     }
 }
 
-pub(crate) fn status(status: Status) -> &'static str {
+pub(crate) fn status_name(status: Status) -> &'static str {
     match status {
         Status::Accepted => "accepted",
         Status::Delivered => "delivered",
@@ -266,7 +272,7 @@ pub(crate) fn to_json(value: &impl Serialize) -> String {
 }
 
 /// Replaces control characters: text of other users must not control the terminal or look like another line.
-pub(crate) fn printable(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     text.chars()
         .map(|c| match c {
             '\t' => c,
@@ -277,7 +283,7 @@ pub(crate) fn printable(text: &str) -> String {
 }
 
 /// A time in milliseconds since the Unix epoch, for people.
-pub(crate) fn time(time_ms: u64) -> String {
+pub(crate) fn format_time(time_ms: u64) -> String {
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(time_ms);
     humantime::format_rfc3339_seconds(time).to_string()
 }

@@ -10,13 +10,13 @@ use roost_client::wire::accounts::SetContactRequest;
 use roost_client::{AttachOptions, Client, Code, Credentials, Error, Incoming, Kind, NewDevice};
 use tokio::time::{Instant, timeout_at};
 
-use crate::connection_args::{ServerArgs, Who, parse_device, parse_user};
+use crate::connection_args::{Identity, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
 use crate::registration_lock;
-use crate::stdin::Questions;
+use crate::stdin::Prompter;
 
 /// How long a connected device waits for messages of its old number before it has none. A server sends them at once.
-const QUIET: Duration = Duration::from_secs(3);
+const EMPTY_QUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -44,7 +44,7 @@ pub(crate) struct Args {
     lock: String,
     /// Your old phone number, whose account this one replaces.
     #[arg(long, value_name = "PHONE[/DEVICE]")]
-    from: Option<Who>,
+    from: Option<Identity>,
     /// Delete the old account even if messages wait there for this device. Their senders see them as expired.
     #[arg(long, requires = "from")]
     force: bool,
@@ -55,8 +55,8 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     if let Some(old) = &args.from {
         return change_number(&args, old, &dir, server).await;
     }
-    let credentials = sign_up(&args, &dir, server, &mut Questions::new()).await?;
-    introduce(&credentials, &dir, server)?;
+    let credentials = sign_up(&args, &dir, server, &mut Prompter::new()).await?;
+    print_next_steps(&credentials, &dir, server)?;
     Ok(Exit::Done)
 }
 
@@ -64,28 +64,28 @@ async fn sign_up(
     args: &Args,
     dir: &Path,
     server: &ServerArgs,
-    questions: &mut Questions,
+    prompter: &mut Prompter,
 ) -> Result<Credentials, Failure> {
     let accounts = server.accounts()?;
     // If the device has credentials already, this fails before a text message is sent.
     NewDevice::begin(dir, args.phone.as_str(), &args.device)?;
     let sent = accounts.request_pin(args.phone.as_str()).await?;
-    let new = NewDevice::begin(dir, &sent.user, &args.device)?;
+    let new_device = NewDevice::begin(dir, &sent.user, &args.device)?;
     let mut lock = args.lock.clone();
-    let mut pin = ask_pin(questions, &format!("PIN sent to {}", sent.user)).await?;
+    let mut pin = prompt_for_pin(prompter, &format!("PIN sent to {}", sent.user)).await?;
     loop {
-        let error = match accounts.verify_pin(&sent, &pin, &lock, &new).await {
-            Ok(added) => return Ok(new.finish(added.device)?.0),
+        let error = match accounts.verify_pin(&sent, &pin, &lock, &new_device).await {
+            Ok(added) => return Ok(new_device.finish(added.device)?.0),
             Err(error) => error,
         };
         match &error {
             Error::Rejected(rejection) if rejection.code == Code::WrongPin => {
-                let next = ask_pin(questions, "This PIN is wrong. PIN").await;
+                let next = prompt_for_pin(prompter, "This PIN is wrong. PIN").await;
                 // At the end of the input, the wrong PIN is the reason.
                 pin = next.map_err(|_| error)?;
             }
             Error::Rejected(rejection) if rejection.code == Code::Locked && lock.is_empty() => {
-                let next = questions.ask("Code of the registration lock").await;
+                let next = prompter.prompt("Code of the registration lock").await;
                 lock = next.map_err(|_| error)?;
             }
             _ => return Err(error.into()),
@@ -94,24 +94,28 @@ async fn sign_up(
 }
 
 /// People copy a PIN with the spaces and dashes of the text message.
-async fn ask_pin(questions: &mut Questions, question: &str) -> Result<String, Failure> {
-    let response = questions.ask(question).await?;
+async fn prompt_for_pin(prompter: &mut Prompter, prompt: &str) -> Result<String, Failure> {
+    let response = prompter.prompt(prompt).await?;
     Ok(response.replace([' ', '-'], ""))
 }
 
-fn introduce(credentials: &Credentials, dir: &Path, server: &ServerArgs) -> Result<(), Failure> {
+fn print_next_steps(
+    credentials: &Credentials,
+    dir: &Path,
+    server: &ServerArgs,
+) -> Result<(), Failure> {
     let (user, device) = (&credentials.user, &credentials.device_name);
-    let who = match Credentials::devices(dir, user)?.len() {
+    let identity = match Credentials::list_devices(dir, user)?.len() {
         0 | 1 => user.clone(),
         _ => format!("{user}/{device}"),
     };
-    let options = server.text();
+    let options = server.format_flags();
     writeln!(
         std::io::stdout(),
         "{user} is registered, with the device {device}. Next:\n\
-         \x20 roost send --as {who} --to PHONE \"Good morning\"{options}\n\
-         \x20 roost listen --as {who}{options}\n\
-         \x20 roost device link --as {who}{options}"
+         \x20 roost send --as {identity} --to PHONE \"Good morning\"{options}\n\
+         \x20 roost listen --as {identity}{options}\n\
+         \x20 roost device link --as {identity}{options}"
     )?;
     Ok(())
 }
@@ -119,7 +123,7 @@ fn introduce(credentials: &Credentials, dir: &Path, server: &ServerArgs) -> Resu
 /// Every step can be repeated, and the old account is deleted last. So an interrupted change can be finished.
 async fn change_number(
     args: &Args,
-    old: &Who,
+    old: &Identity,
     dir: &Path,
     server: &ServerArgs,
 ) -> Result<Exit, Failure> {
@@ -127,30 +131,30 @@ async fn change_number(
     if old.user == *new {
         return Err(Failure::usage("the old and the new number are the same"));
     }
-    let old_account = server.own_account(old)?;
+    let old_account = server.account_client(old)?;
     let is_registered = Credentials::path(dir, new.as_str(), &args.device)?.exists();
     let blocked = match old_account.list_blocked().await {
         // An earlier run has deleted the old account, and was interrupted then.
         Err(Error::Unauthenticated(_)) if is_registered => {
             Credentials::remove_all(dir, old.user.as_str())?;
             let credentials = Credentials::load(dir, new.as_str(), Some(&args.device))?;
-            introduce(&credentials, dir, server)?;
+            print_next_steps(&credentials, dir, server)?;
             return Ok(Exit::Done);
         }
         blocked => blocked?,
     };
-    if !args.force && has_messages(old, server).await? {
-        let what = format!(
+    if !args.force && has_queued_messages(old, server).await? {
+        let message = format!(
             "messages wait for {} on this device: receive them with `roost listen` first, or use --force",
             old.user
         );
-        return Err(Failure::new(Exit::Rejected, what));
+        return Err(Failure::new(Exit::Rejected, message));
     }
-    let mut questions = Questions::new();
+    let mut prompter = Prompter::new();
     let credentials = if is_registered {
         Credentials::load(dir, new.as_str(), Some(&args.device))?
     } else {
-        sign_up(args, dir, server, &mut questions).await?
+        sign_up(args, dir, server, &mut prompter).await?
     };
     let account = server.accounts()?.login(&credentials)?;
     for user in &blocked {
@@ -168,10 +172,10 @@ async fn change_number(
     }
     let profile = old_account.profile(old.user.as_str()).await?;
     account.set_profile(profile).await?;
-    let lock = registration_lock::current_code(&old_account, &mut questions).await?;
+    let lock = registration_lock::prompt_for_current_code(&old_account, &mut prompter).await?;
     old_account.delete(&lock).await?;
     Credentials::remove_all(dir, old.user.as_str())?;
-    introduce(&credentials, dir, server)?;
+    print_next_steps(&credentials, dir, server)?;
     writeln!(
         std::io::stdout(),
         "{} is deleted, and messages to it are rejected. Your contacts see {new} as a new person: tell them.",
@@ -181,11 +185,11 @@ async fn change_number(
 }
 
 /// Whether undelivered messages wait for the device. Notices do not count.
-async fn has_messages(who: &Who, server: &ServerArgs) -> Result<bool, Failure> {
-    let client = Client::connect(server.client(who)?.attach(AttachOptions::default()))?;
+async fn has_queued_messages(identity: &Identity, server: &ServerArgs) -> Result<bool, Failure> {
+    let client = Client::connect(server.client(identity)?.attach(AttachOptions::default()))?;
     let mut entries = client.entries();
     client.ready().await?;
-    let deadline = Instant::now() + QUIET;
+    let deadline = Instant::now() + EMPTY_QUEUE_TIMEOUT;
     let mut found = false;
     while let Ok(Some(incoming)) = timeout_at(deadline, entries.next()).await {
         if let Incoming::Delivery(delivery) = incoming

@@ -4,9 +4,9 @@ use std::io::Write as _;
 
 use roost_client::AccountClient;
 
-use crate::connection_args::{ServerArgs, Who};
+use crate::connection_args::{Identity, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::stdin::Questions;
+use crate::stdin::Prompter;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -17,24 +17,24 @@ for 7 days.")]
 pub(crate) struct Args {
     /// Your account. DEVICE may be left out if the account has only one device here.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    by: Who,
+    by: Identity,
     /// Remove the lock.
     #[arg(long)]
     remove: bool,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
-    let account = server.own_account(&args.by)?;
+    let account = server.account_client(&args.by)?;
     let user = args.by.user;
     let mut out = std::io::stdout();
-    let mut questions = Questions::new();
-    let current = current_code(&account, &mut questions).await?;
+    let mut prompter = Prompter::new();
+    let current = prompt_for_current_code(&account, &mut prompter).await?;
     if args.remove {
         account.set_registration_lock("", &current).await?;
         writeln!(out, "{user} has no registration lock any more")?;
         return Ok(Exit::Done);
     }
-    let code = questions.ask("New code, 6 to 64 characters").await?;
+    let code = prompter.prompt("New code, 6 to 64 characters").await?;
     account.set_registration_lock(&code, &current).await?;
     writeln!(
         out,
@@ -44,12 +44,14 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 /// Asks for the code of the account's registration lock. Empty if there is none.
-pub(crate) async fn current_code(
+pub(crate) async fn prompt_for_current_code(
     account: &AccountClient,
-    questions: &mut Questions,
+    prompter: &mut Prompter,
 ) -> Result<String, Failure> {
     if account.list_devices().await?.has_registration_lock {
-        questions.ask("Current code of the registration lock").await
+        prompter
+            .prompt("Current code of the registration lock")
+            .await
     } else {
         Ok(String::new())
     }

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message as _;
-use roost_base::types::{UserId, check_message_id};
+use roost_base::types::{UserId, validate_message_id};
 use roost_client::wire::v1::Cursor;
 use roost_client::{
     Client, Code, ConnectionState, Error, File, Kind, Reference, Relation, SendOptions, Status,
@@ -24,9 +24,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use crate::connection_args::{ServerArgs, Who, parse_duration, parse_user};
+use crate::connection_args::{Identity, ServerArgs, parse_duration, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::{Progress, Sent, TIMED_OUT, UNKNOWN};
+use crate::output::{Progress, SendOutput, TIMED_OUT, UNKNOWN};
 use crate::stdin;
 use crate::stdin::Line;
 
@@ -44,7 +44,7 @@ read.")]
 pub(crate) struct Args {
     /// The sender. DEVICE may be left out if the account has only one device here.
     #[arg(long = "as", value_name = "PHONE[/DEVICE]")]
-    sender: Who,
+    sender: Identity,
     /// The recipient.
     #[arg(long, value_name = "PHONE", value_parser = parse_user)]
     to: UserId,
@@ -65,7 +65,7 @@ pub(crate) struct Args {
     #[arg(long)]
     urgent: bool,
     #[command(flatten)]
-    about: About,
+    about: RelationArgs,
     /// The status to wait for.
     #[arg(long, value_enum, default_value_t = Until::Accepted)]
     until: Until,
@@ -80,7 +80,7 @@ pub(crate) struct Args {
 /// The earlier message that this one is about, by its seq: the one that `roost send` or `roost listen` has printed.
 #[derive(Debug, clap::Args)]
 #[group(multiple = false)]
-struct About {
+struct RelationArgs {
     /// Answer the message with this seq.
     #[arg(long, value_name = "SEQ")]
     reply: Option<u64>,
@@ -95,7 +95,7 @@ struct About {
     delete: Option<u64>,
 }
 
-impl About {
+impl RelationArgs {
     fn reference(&self, from: &UserId, to: &UserId) -> Option<Reference> {
         let all = [
             (Relation::Reply, self.reply),
@@ -104,7 +104,7 @@ impl About {
             (Relation::Deletion, self.delete),
         ];
         let (relation, seq) = all.into_iter().find_map(|(it, seq)| Some((it, seq?)))?;
-        let mut about = Reference {
+        let mut reference = Reference {
             relation: relation.into(),
             message_ref: Some(Cursor {
                 incarnation: 0,
@@ -113,11 +113,11 @@ impl About {
             ..Reference::default()
         };
         // In a group, the place says whose message it is.
-        let author = if about.redacts() { from } else { to };
+        let author = if reference.redacts() { from } else { to };
         if !UserId::is_group(author.as_str()) {
-            about.author = author.to_string();
+            reference.author = author.to_string();
         }
-        Some(about)
+        Some(reference)
     }
 }
 
@@ -143,28 +143,28 @@ impl Until {
 }
 
 struct Outcome {
-    sent: Sent,
-    end: End,
+    sent: SendOutput,
+    completion: Completion,
 }
 
-enum End {
+enum Completion {
     Reached,
     Rejected,
     TimedOut(Option<ConnectionState>),
     /// The session has ended, so no more messages can be sent.
-    Over(Error),
+    SessionClosed(Error),
 }
 
 /// How long to wait for a message that was read: as long as others are answered, and then for `--timeout`.
 #[derive(Clone, Copy)]
-struct Patience<'a> {
-    read: Instant,
+struct IdleTimeout<'a> {
+    read_at: Instant,
     /// When any message was answered last.
-    answered: &'a Mutex<Instant>,
+    last_response_at: &'a Mutex<Instant>,
     timeout: Duration,
 }
 
-impl Patience<'_> {
+impl IdleTimeout<'_> {
     /// `None` if the time is over.
     async fn wait<F: Future>(&self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
@@ -179,14 +179,14 @@ impl Patience<'_> {
     }
 
     /// As [`Patience::wait`], for an answer to the message.
-    async fn answer<F: Future>(&self, future: F) -> Option<F::Output> {
+    async fn wait_for_response<F: Future>(&self, future: F) -> Option<F::Output> {
         let response = self.wait(future).await?;
-        *self.answered.lock() = Instant::now();
+        *self.last_response_at.lock() = Instant::now();
         Some(response)
     }
 
     fn deadline(&self) -> Instant {
-        self.read.max(*self.answered.lock()) + self.timeout
+        self.read_at.max(*self.last_response_at.lock()) + self.timeout
     }
 }
 
@@ -195,19 +195,19 @@ struct Tally {
     printed: usize,
     rejected: usize,
     /// The code of the first rejection.
-    why: Option<String>,
+    first_rejection: Option<String>,
     timed_out: usize,
     /// How many of them got no answer at all. They may have arrived.
-    unanswered: usize,
-    trouble: Option<ConnectionState>,
-    over: Option<Failure>,
+    no_response: usize,
+    connection_state: Option<ConnectionState>,
+    fatal_error: Option<Failure>,
     /// Whether there were lines that were not read after a time-out.
-    cut_short: bool,
+    truncated: bool,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     if args.id.is_some() {
-        check_message_id(&id(&args, 1))
+        validate_message_id(&message_id(&args, 1))
             .map_err(|error| Failure::usage(format!("--id: {error}")))?;
     }
     let mut options = server.client(&args.sender)?;
@@ -218,40 +218,42 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
     options.conversation_pending_max = IN_PROGRESS_MAX;
     let client = Client::connect(options)?;
     let lines = match &args.file {
-        Some(path) => one(upload(&args, server, path).await?),
-        None => source(&args),
+        Some(path) => single_message(upload(&args, server, path).await?),
+        None => input_lines(&args),
     };
     let mut tally = pipeline(&client, &args, lines).await?;
-    if tally.unanswered > 0 && tally.trouble.is_none() {
-        let reason = timeout(REASON_TIMEOUT, client.troubled()).await;
-        tally.trouble = reason.unwrap_or_default();
+    if tally.no_response > 0 && tally.connection_state.is_none() {
+        let reason = timeout(REASON_TIMEOUT, client.wait_for_problem()).await;
+        tally.connection_state = reason.unwrap_or_default();
     }
     client.close().await;
     tally.finish(&args)
 }
 
 /// The lines to send: only the text, if there is one, else standard input. A deletion has no text.
-fn source(args: &Args) -> mpsc::Receiver<std::io::Result<Line>> {
+fn input_lines(args: &Args) -> mpsc::Receiver<std::io::Result<Line>> {
     let no_text = args.about.delete.map(|_| String::new());
     let Some(text) = args.text.clone().or(no_text) else {
         return stdin::lines();
     };
-    one(text.into_bytes())
+    single_message(text.into_bytes())
 }
 
 /// A single message.
-fn one(body: Vec<u8>) -> mpsc::Receiver<std::io::Result<Line>> {
+fn single_message(body: Vec<u8>) -> mpsc::Receiver<std::io::Result<Line>> {
     let (sender, lines) = mpsc::channel(1);
     // The channel has room for one line.
-    let _ = sender.try_send(Ok(Line::Whole(body)));
+    let _ = sender.try_send(Ok(Line::Complete(body)));
     lines
 }
 
 /// Uploads the file, and returns the body of the message about it.
 async fn upload(args: &Args, server: &ServerArgs, path: &Path) -> Result<Vec<u8>, Failure> {
-    let account = server.own_account(&args.sender)?;
-    let shown = Progress::new("uploaded");
-    let file = account.upload(path, args.to.as_str(), |done, all| shown.show(done, all));
+    let account = server.account_client(&args.sender)?;
+    let progress = Progress::new("uploaded");
+    let file = account.upload(path, args.to.as_str(), |done, total| {
+        progress.update(done, total)
+    });
     let file = File {
         caption: args.text.clone().unwrap_or_default(),
         ..file.await?
@@ -264,39 +266,39 @@ async fn pipeline(
     args: &Args,
     mut lines: mpsc::Receiver<std::io::Result<Line>>,
 ) -> Result<Tally, Failure> {
-    let (mut tally, answered) = (Tally::default(), Mutex::new(Instant::now()));
+    let (mut tally, last_response_at) = (Tally::default(), Mutex::new(Instant::now()));
     let mut in_progress = FuturesOrdered::new();
     let mut number = 0u64;
     let mut reading = true;
     while reading || !in_progress.is_empty() {
-        let room = reading && in_progress.len() < IN_PROGRESS_MAX;
+        let has_capacity = reading && in_progress.len() < IN_PROGRESS_MAX;
         tokio::select! {
             biased;
             Some(outcome) = in_progress.next(), if !in_progress.is_empty() => {
                 print(&outcome, args)?;
-                if !tally.count(outcome) && std::mem::take(&mut reading) {
-                    tally.cut_short = lines.try_recv().is_ok();
+                if !tally.record(outcome) && std::mem::take(&mut reading) {
+                    tally.truncated = lines.try_recv().is_ok();
                 }
             }
-            line = lines.recv(), if room => match line {
+            line = lines.recv(), if has_capacity => match line {
                 None => reading = false,
                 Some(Err(error)) => {
-                    tally.over = Some(Failure::internal(format!("cannot read standard input: {error}")));
+                    tally.fatal_error = Some(Failure::internal(format!("cannot read standard input: {error}")));
                     reading = false;
                 }
                 Some(Ok(line)) => {
                     number += 1;
-                    let patience = Patience {
-                        read: Instant::now(),
-                        answered: &answered,
+                    let idle_timeout = IdleTimeout {
+                        read_at: Instant::now(),
+                        last_response_at: &last_response_at,
                         timeout: args.timeout,
                     };
-                    in_progress.push_back(start(client, args, patience, line, number).await);
+                    in_progress.push_back(submit(client, args, idle_timeout, line, number).await);
                 }
             },
             // Without this branch, the command would notice the end of the session only at the next line, perhaps hours later.
             error = client.ended(), if in_progress.is_empty() => {
-                tally.over = Some(error.into());
+                tally.fatal_error = Some(error.into());
                 reading = false;
             }
         }
@@ -305,21 +307,21 @@ async fn pipeline(
 }
 
 /// Hands the message to the client before it returns, which keeps the order of the lines. The returned future is the outcome.
-async fn start<'a>(
+async fn submit<'a>(
     client: &'a Client,
     args: &'a Args,
-    patience: Patience<'a>,
+    idle_timeout: IdleTimeout<'a>,
     line: Line,
     number: u64,
 ) -> BoxFuture<'a, Outcome> {
-    let id = id(args, number);
-    let Line::Whole(body) = line else {
-        let sent = Sent {
+    let id = message_id(args, number);
+    let Line::Complete(body) = line else {
+        let sent = SendOutput {
             status: "rejected",
-            ..Sent::unknown(&id, args.to.as_str(), Code::TooLarge.as_str_name(), false)
+            ..SendOutput::unknown(&id, args.to.as_str(), Code::TooLarge.as_str_name(), false)
         };
-        let end = End::Rejected;
-        return Box::pin(async { Outcome { sent, end } });
+        let completion = Completion::Rejected;
+        return Box::pin(async { Outcome { sent, completion } });
     };
     let options = SendOptions {
         kind: match std::str::from_utf8(&body) {
@@ -329,89 +331,92 @@ async fn start<'a>(
         },
         ttl: args.ttl,
         urgent: args.urgent,
-        about: args.about.reference(&args.sender.user, &args.to),
+        relates_to: args.about.reference(&args.sender.user, &args.to),
         ..SendOptions::default()
     };
-    let handed = client.send(args.to.as_str(), Bytes::from(body), options.id(id.clone()));
-    let handed = patience.wait(handed).await;
+    let submitted = client.send(args.to.as_str(), Bytes::from(body), options.id(id.clone()));
+    let submitted = idle_timeout.wait(submitted).await;
     Box::pin(async move {
-        match handed {
-            Some(Ok(handle)) => follow(client, args, &id, handle, patience).await,
-            Some(Err(error)) => over(&id, args, error),
+        match submitted {
+            Some(Ok(handle)) => await_outcome(client, args, &id, handle, idle_timeout).await,
+            Some(Err(error)) => session_closed(&id, args, error),
             None => timed_out(
                 client,
-                Sent::unknown(&id, args.to.as_str(), TIMED_OUT, true),
+                SendOutput::unknown(&id, args.to.as_str(), TIMED_OUT, true),
             ),
         }
     })
 }
 
-async fn follow(
+async fn await_outcome(
     client: &Client,
     args: &Args,
     id: &str,
     handle: roost_client::SendHandle,
-    patience: Patience<'_>,
+    idle_timeout: IdleTimeout<'_>,
 ) -> Outcome {
-    let response = match patience.answer(handle).await {
+    let response = match idle_timeout.wait_for_response(handle).await {
         Some(Ok(response)) => response,
-        Some(Err(error)) => return over(id, args, error),
+        Some(Err(error)) => return session_closed(id, args, error),
         None => {
-            return timed_out(client, Sent::unknown(id, args.to.as_str(), TIMED_OUT, true));
+            return timed_out(
+                client,
+                SendOutput::unknown(id, args.to.as_str(), TIMED_OUT, true),
+            );
         }
     };
     let settled = client.wait_status(&response, args.until.status());
-    match patience.answer(settled).await {
+    match idle_timeout.wait_for_response(settled).await {
         Some(Ok(response)) => {
-            let end = match response.status {
-                Status::Rejected => End::Rejected,
-                Status::Expired if args.until != Until::Accepted => End::Rejected,
-                _ => End::Reached,
+            let completion = match response.status {
+                Status::Rejected => Completion::Rejected,
+                Status::Expired if args.until != Until::Accepted => Completion::Rejected,
+                _ => Completion::Reached,
             };
-            let sent = Sent::of(&response);
-            Outcome { sent, end }
+            let sent = SendOutput::from_response(&response);
+            Outcome { sent, completion }
         }
         // The message was accepted, but the server no longer knows its later status.
         Some(Err(Error::Rejected(rejection))) => Outcome {
-            sent: Sent {
+            sent: SendOutput {
                 code: Some(rejection.code.as_str_name().to_owned()),
-                ..Sent::of(&response)
+                ..SendOutput::from_response(&response)
             },
-            end: End::Rejected,
+            completion: Completion::Rejected,
         },
-        Some(Err(error)) => over(id, args, error),
+        Some(Err(error)) => session_closed(id, args, error),
         None => timed_out(
             client,
-            Sent {
+            SendOutput {
                 code: Some(TIMED_OUT.to_owned()),
                 retryable: true,
-                ..Sent::of(&response)
+                ..SendOutput::from_response(&response)
             },
         ),
     }
 }
 
-fn over(id: &str, args: &Args, error: Error) -> Outcome {
+fn session_closed(id: &str, args: &Args, error: Error) -> Outcome {
     let code = match &error {
         Error::Unauthenticated(_) => Code::Unauthenticated,
         Error::Displaced => Code::Displaced,
-        Error::Ended(rejection) | Error::Rejected(rejection) => rejection.code,
+        Error::SessionTerminated(rejection) | Error::Rejected(rejection) => rejection.code,
         _ => Code::Internal,
     };
     Outcome {
-        sent: Sent::unknown(id, args.to.as_str(), code.as_str_name(), false),
-        end: End::Over(error),
+        sent: SendOutput::unknown(id, args.to.as_str(), code.as_str_name(), false),
+        completion: Completion::SessionClosed(error),
     }
 }
 
-fn timed_out(client: &Client, sent: Sent) -> Outcome {
+fn timed_out(client: &Client, sent: SendOutput) -> Outcome {
     Outcome {
         sent,
-        end: End::TimedOut(client.trouble()),
+        completion: Completion::TimedOut(client.connection_state()),
     }
 }
 
-fn id(args: &Args, number: u64) -> String {
+fn message_id(args: &Args, number: u64) -> String {
     match (&args.id, &args.text) {
         (None, _) => Uuid::new_v4().to_string(),
         (Some(id), Some(_)) => id.clone(),
@@ -421,33 +426,33 @@ fn id(args: &Args, number: u64) -> String {
 
 fn print(outcome: &Outcome, args: &Args) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{}", outcome.sent.line(args.json))?;
+    writeln!(out, "{}", outcome.sent.to_line(args.json))?;
     out.flush()
 }
 
 impl Tally {
     /// Whether to read more lines.
-    fn count(&mut self, outcome: Outcome) -> bool {
+    fn record(&mut self, outcome: Outcome) -> bool {
         self.printed += 1;
-        match outcome.end {
-            End::Reached => true,
-            End::Rejected => {
+        match outcome.completion {
+            Completion::Reached => true,
+            Completion::Rejected => {
                 self.rejected += 1;
-                let why = outcome
+                let reason = outcome
                     .sent
                     .code
                     .unwrap_or_else(|| outcome.sent.status.to_owned());
-                self.why.get_or_insert(why);
+                self.first_rejection.get_or_insert(reason);
                 true
             }
-            End::TimedOut(trouble) => {
+            Completion::TimedOut(connection_state) => {
                 self.timed_out += 1;
-                self.unanswered += usize::from(outcome.sent.status == UNKNOWN);
-                self.trouble = trouble.or(self.trouble.take());
+                self.no_response += usize::from(outcome.sent.status == UNKNOWN);
+                self.connection_state = connection_state.or(self.connection_state.take());
                 false
             }
-            End::Over(error) => {
-                self.over.get_or_insert(error.into());
+            Completion::SessionClosed(error) => {
+                self.fatal_error.get_or_insert(error.into());
                 false
             }
         }
@@ -455,38 +460,41 @@ impl Tally {
 
     /// A session that has ended outweighs time-outs, and time-outs outweigh rejections.
     fn finish(self, args: &Args) -> Result<Exit, Failure> {
-        if let Some(failure) = self.over {
+        if let Some(failure) = self.fatal_error {
             return Err(failure);
         }
         let limit = humantime::format_duration(args.timeout);
         if self.timed_out > 0 {
-            let rest = if self.cut_short {
+            let rest = if self.truncated {
                 format!(" (only the first {} lines were sent)", self.printed)
             } else {
                 String::new()
             };
-            let (missing, wanted) = match self.unanswered {
-                0 => (self.timed_out, crate::output::status(args.until.status())),
-                unanswered => (unanswered, "answered"),
+            let (missing, expected) = match self.no_response {
+                0 => (
+                    self.timed_out,
+                    crate::output::status_name(args.until.status()),
+                ),
+                no_response => (no_response, "answered"),
             };
-            let unsure = match self.unanswered {
+            let caveat = match self.no_response {
                 0 => "",
                 _ => ", and may have arrived",
             };
-            let what = format!(
-                "{missing} of {} messages were not {wanted} within {limit}{unsure}{rest}; try again with the same --id",
+            let message = format!(
+                "{missing} of {} messages were not {expected} within {limit}{caveat}{rest}; try again with the same --id",
                 self.printed,
             );
-            return Err(Failure::timed_out(&what, self.trouble.as_ref()));
+            return Err(Failure::timed_out(&message, self.connection_state.as_ref()));
         }
         if self.rejected > 0 {
-            let what = format!(
+            let message = format!(
                 "{} of {} messages rejected or expired, the first with {}; docs/PROTOCOL.md says what to do about each code",
                 self.rejected,
                 self.printed,
-                self.why.unwrap_or_default()
+                self.first_rejection.unwrap_or_default()
             );
-            return Err(Failure::new(Exit::Rejected, what));
+            return Err(Failure::new(Exit::Rejected, message));
         }
         Ok(Exit::Done)
     }
@@ -501,19 +509,19 @@ mod tests {
     /// Regression: a pipeline beyond the rate limit reported hundreds of messages as not accepted, and nearly all of them had arrived.
     /// Method: of three messages one is answered every 8 s, and a fourth never.
     #[tokio::test(start_paused = true)]
-    async fn a_message_does_not_time_out_while_others_are_answered() {
-        let answered = Mutex::new(Instant::now());
-        let patience = Patience {
-            read: Instant::now(),
-            answered: &answered,
+    async fn responses_to_other_messages_extend_the_timeout() {
+        let last_response_at = Mutex::new(Instant::now());
+        let idle_timeout = IdleTimeout {
+            read_at: Instant::now(),
+            last_response_at: &last_response_at,
             timeout: Duration::from_secs(10),
         };
-        let response = |after| patience.answer(sleep(Duration::from_secs(after)));
-        let begin = Instant::now();
+        let response = |after| idle_timeout.wait_for_response(sleep(Duration::from_secs(after)));
+        let started = Instant::now();
         let never = async {
             (
-                patience.wait(std::future::pending::<()>()).await,
-                begin.elapsed(),
+                idle_timeout.wait(std::future::pending::<()>()).await,
+                started.elapsed(),
             )
         };
         let all = futures::join!(response(8), response(16), response(24), never);

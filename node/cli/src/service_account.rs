@@ -12,7 +12,7 @@ use roost_proto::storage::{Scope, ServiceToken, Webhook};
 
 use crate::connection_args::{AdminArgs, ServerArgs, parse_device, parse_user};
 use crate::exit_code::{Exit, Failure};
-use crate::output::printable;
+use crate::output::sanitize;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
@@ -22,7 +22,7 @@ pub(crate) enum Action {
         token: TokenArgs,
         /// What the token allows, separated by commas.
         #[arg(long, value_delimiter = ',', default_value = "send")]
-        scopes: Vec<Allowed>,
+        scopes: Vec<TokenScope>,
     },
     /// Withdraw a token of a service, on all nodes at once.
     Revoke(TokenArgs),
@@ -61,7 +61,7 @@ pub(crate) struct TokenArgs {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Allowed {
+pub(crate) enum TokenScope {
     /// Send messages as this service, and read their ticks.
     Send,
     /// Make and suspend the app's users.
@@ -71,8 +71,8 @@ pub(crate) enum Allowed {
 }
 
 pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Failure> {
-    let printed = match action {
-        Action::Token { token, scopes } => grant(token, &scopes, server).await?,
+    let output = match action {
+        Action::Token { token, scopes } => create_token(token, &scopes, server).await?,
         Action::Revoke(token) => revoke(token, server).await?,
         Action::Webhook { service, url, .. } => {
             let webhook = Webhook {
@@ -85,9 +85,9 @@ pub(crate) async fn run(action: Action, server: &ServerArgs) -> Result<Exit, Fai
                 secret => secret,
             }
         }
-        Action::Service(service) => shown(service.change(None, server).await?),
+        Action::Service(service) => format_service(service.change(None, server).await?),
     };
-    writeln!(std::io::stdout(), "{printed}")?;
+    writeln!(std::io::stdout(), "{output}")?;
     Ok(Exit::Done)
 }
 
@@ -103,16 +103,16 @@ impl ServiceArgs {
 }
 
 /// Returns the token. The cluster gets only its hash.
-async fn grant(
+async fn create_token(
     args: TokenArgs,
-    scopes: &[Allowed],
+    scopes: &[TokenScope],
     server: &ServerArgs,
 ) -> Result<String, Failure> {
-    let token = format!("{}.{}", args.service.user, Token::draw().reveal());
-    let scopes = scopes.iter().map(|allowed| match allowed {
-        Allowed::Send => Scope::Send,
-        Allowed::Users => Scope::Users,
-        Allowed::Groups => Scope::Groups,
+    let token = format!("{}.{}", args.service.user, Token::generate().reveal());
+    let scopes = scopes.iter().map(|scope| match scope {
+        TokenScope::Send => Scope::Send,
+        TokenScope::Users => Scope::Users,
+        TokenScope::Groups => Scope::Groups,
     });
     let grant = Change::Grant(ServiceToken {
         name: args.name,
@@ -128,17 +128,17 @@ async fn revoke(
     TokenArgs { service, name }: TokenArgs,
     server: &ServerArgs,
 ) -> Result<String, Failure> {
-    let known = service
+    let existing = service
         .change(None, server)
         .await?
         .service
         .unwrap_or_default();
-    if known.tokens.iter().all(|token| token.name != name) {
-        let why = format!(
+    if existing.tokens.iter().all(|token| token.name != name) {
+        let message = format!(
             "{0} has no token {name}; `roost account service {0}` shows its tokens",
             service.user
         );
-        return Err(Failure::new(Exit::Rejected, why));
+        return Err(Failure::new(Exit::Rejected, message));
     }
     service
         .change(Some(Change::Revoke(name.clone())), server)
@@ -146,14 +146,14 @@ async fn revoke(
     Ok(format!("the token {name} of {} is withdrawn", service.user))
 }
 
-fn shown(known: ChangeServiceResponse) -> String {
-    let service = known.service.unwrap_or_default();
+fn format_service(response: ChangeServiceResponse) -> String {
+    let service = response.service.unwrap_or_default();
     let tokens = service.tokens.iter().map(|token| {
-        let scopes = token.scopes().map(|right| right.as_str_name());
+        let scopes = token.scopes().map(|scope| scope.as_str_name());
         let scopes: Vec<&str> = scopes.map(|it| it.trim_start_matches("SCOPE_")).collect();
         format!("token {}: {}", token.name, scopes.join(", ").to_lowercase())
     });
     let url = service.webhook.as_ref().map_or("none", |it| &it.url);
-    let lines = tokens.chain([format!("webhook: {}", printable(url))]);
+    let lines = tokens.chain([format!("webhook: {}", sanitize(url))]);
     lines.collect::<Vec<_>>().join("\n")
 }

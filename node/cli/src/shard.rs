@@ -11,11 +11,11 @@ use roost_proto::admin::{RecoverShardRequest, RecoverShardResponse, Shard};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
-const UNDONE: &str = "warning: a recovered shard forgets its last changes. Devices that were removed, and accounts that \
+const ROLLBACK_WARNING: &str = "warning: a recovered shard forgets its last changes. Devices that were removed, and accounts that \
                       were erased or suspended, may be back: repeat the last commands in admin.log of every node";
 
 /// Pause between two questions whether a shard's data is copied.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -30,8 +30,8 @@ enum Action {
     Recover {
         /// The shard's number; "meta" for the shard that holds what the cluster knows of itself; or "all" for every shard
         /// without a leader.
-        #[arg(value_name = "SHARD", value_parser = Choice::parse)]
-        shard: Choice,
+        #[arg(value_name = "SHARD", value_parser = ShardSelector::parse)]
+        shard: ShardSelector,
         /// The node whose data is kept. Without it, each shard keeps the newest data that is left.
         #[arg(
             long,
@@ -60,13 +60,13 @@ enum Action {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Choice {
+enum ShardSelector {
     /// Every shard without a leader, or without a reachable majority.
     All,
     One(ShardId),
 }
 
-impl Choice {
+impl ShardSelector {
     fn parse(text: &str) -> Result<Self, String> {
         match text {
             "all" => Ok(Self::All),
@@ -80,15 +80,15 @@ impl Choice {
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
-    let done = match args.action {
+    let outcome = match args.action {
         Action::Recover {
             accept_data_loss: false,
             dry_run: false,
             ..
         } => {
-            let why = "messages that only other nodes have will be lost: confirm it with --accept-data-loss, or see what is lost with \
+            let message = "messages that only other nodes have will be lost: confirm it with --accept-data-loss, or see what is lost with \
                        --dry-run";
-            return Err(Failure::usage(why));
+            return Err(Failure::usage(message));
         }
         Action::Recover {
             shard,
@@ -115,27 +115,27 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
             "moves start again"
         }
     };
-    writeln!(std::io::stdout(), "{done}")?;
+    writeln!(std::io::stdout(), "{outcome}")?;
     Ok(Exit::Done)
 }
 
 async fn recover(
-    shard: Choice,
+    shard: ShardSelector,
     request: &RecoverShardRequest,
     admin: &Admin,
 ) -> Result<Exit, Failure> {
     let mut out = std::io::stdout();
-    eprintln!("{UNDONE}");
+    eprintln!("{ROLLBACK_WARNING}");
     let shards = match shard {
-        Choice::One(shard) => {
+        ShardSelector::One(shard) => {
             let response = recover_one(shard, request, admin).await?;
-            writeln!(out, "{}", told(shard, &response))?;
+            writeln!(out, "{}", format_recovery(shard, &response))?;
             return Ok(Exit::Done);
         }
-        Choice::All => {
+        ShardSelector::All => {
             let status = admin.status().await?;
-            let without = status.shards.iter().filter(|shard| is_down(shard));
-            let mut shards: Vec<ShardId> = without.map(|shard| ShardId(shard.id)).collect();
+            let down = status.shards.iter().filter(|shard| is_down(shard));
+            let mut shards: Vec<ShardId> = down.map(|shard| ShardId(shard.id)).collect();
             // The meta shard records the others' recoveries.
             shards.sort_by_key(|shard| *shard != ShardId::META);
             shards
@@ -147,7 +147,7 @@ async fn recover(
     let mut failed = 0;
     for shard in &shards {
         match recover_one(*shard, request, admin).await {
-            Ok(response) => writeln!(out, "{}", told(*shard, &response))?,
+            Ok(response) => writeln!(out, "{}", format_recovery(*shard, &response))?,
             Err(error) if *shard == ShardId::META && !request.dry_run => return Err(error.into()),
             Err(error) => {
                 failed += 1;
@@ -189,11 +189,11 @@ async fn recover_one(
         if !response.in_progress || request.dry_run {
             return Ok(response);
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn told(shard: ShardId, response: &RecoverShardResponse) -> String {
+fn format_recovery(shard: ShardId, response: &RecoverShardResponse) -> String {
     match response.loss.as_str() {
         "" => format!("shard {shard} continues with the data of {}", response.node),
         loss => format!("shard {shard}: {loss}"),
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_without_a_majority_does_not_hide_its_shard_from_a_recovery() {
+    fn shard_is_down_if_leader_lacks_quorum() {
         let shard = |roles: &[&str]| {
             let replica = |role: &&str| Replica {
                 role: (*role).to_owned(),

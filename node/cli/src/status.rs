@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::output::time;
+use crate::output::format_time;
 
 /// Shard time that is ahead by less than this is not shown: clocks differ by as much.
-const TIME_AHEAD_SHOWN: Duration = Duration::from_secs(10);
+const TIME_AHEAD_THRESHOLD: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -64,15 +64,15 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
                 .replicas
                 .iter()
                 .map(|replica| {
-                    let mut shown = json!({
+                    let mut fields = json!({
                         "node": replica.node,
                         "role": replica.role,
                         "lag_entries": replica.lag_entries,
                     });
                     if let Some(bytes) = replica.snapshot_bytes {
-                        shown["snapshot_bytes"] = bytes.into();
+                        fields["snapshot_bytes"] = bytes.into();
                     }
-                    shown
+                    fields
                 })
                 .collect();
             json!({
@@ -87,11 +87,11 @@ pub(crate) fn to_json(status: &StatusResponse) -> Value {
     let queues = status.queues.unwrap_or_default();
     let moves = status.moves.iter();
     let moves: Vec<Value> = moves
-        .map(|order| json!({ "shard": order.shard, "node": order.node, "reason": order.reason }))
+        .map(|replica_move| json!({ "shard": replica_move.shard, "node": replica_move.node, "reason": replica_move.reason }))
         .collect();
     let recoveries = status.recoveries.iter();
     let recoveries: Vec<Value> = recoveries
-        .map(|known| json!({ "shard": known.shard, "node": known.node, "at_ms": known.at_ms }))
+        .map(|recovery| json!({ "shard": recovery.shard, "node": recovery.node, "at_ms": recovery.at_ms }))
         .collect();
     json!({
         "cluster_id": status.cluster_id,
@@ -127,7 +127,7 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         let shard_name = roost_base::types::ShardId(shard.id);
         text += &format!("shard {shard_name} leader {leader} term {}", shard.term);
         let ahead = Duration::from_millis(shard.time_ahead_ms);
-        if ahead >= TIME_AHEAD_SHOWN {
+        if ahead >= TIME_AHEAD_THRESHOLD {
             let ahead = humantime::format_duration(Duration::from_secs(ahead.as_secs()));
             text += &format!(" time {ahead} ahead");
         }
@@ -142,26 +142,27 @@ pub(crate) fn to_text(status: &StatusResponse) -> String {
         }
         text.push('\n');
     }
-    for order in &status.moves {
-        let shard = roost_base::types::ShardId(order.shard);
-        let (node, reason) = (label(&order.node), &order.reason);
+    for replica_move in &status.moves {
+        let shard = roost_base::types::ShardId(replica_move.shard);
+        let (node, reason) = (label(&replica_move.node), &replica_move.reason);
         text += &format!("shard {shard} gets a new replica on {node}: {reason}\n");
     }
     if status.moves_paused {
         text += "moves are paused; see `roost shard resume-moves`\n";
     }
-    for known in &status.recoveries {
-        let (shard, node) = (roost_base::types::ShardId(known.shard), &known.node);
-        let at = time(known.at_ms);
-        text +=
-            &format!("shard {shard} had lost its majority and was recovered from {node} at {at}\n");
+    for recovery in &status.recoveries {
+        let (shard, node) = (roost_base::types::ShardId(recovery.shard), &recovery.node);
+        let timestamp = format_time(recovery.at_ms);
+        text += &format!(
+            "shard {shard} had lost its majority and was recovered from {node} at {timestamp}\n"
+        );
     }
     if let Some(last) = status.restores.last() {
-        let (at, of) = (time(last.restored_ms), time(last.backup_ms));
-        text += &format!("restored at {at} from the backup of {of}\n");
+        let (timestamp, backup_time) = (format_time(last.restored_ms), format_time(last.backup_ms));
+        text += &format!("restored at {timestamp} from the backup of {backup_time}\n");
     }
     if status.backup_ms > 0 {
-        text += &format!("last backup {}\n", time(status.backup_ms));
+        text += &format!("last backup {}\n", format_time(status.backup_ms));
     }
     let queues = status.queues.unwrap_or_default();
     text += &format!(

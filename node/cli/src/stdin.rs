@@ -15,7 +15,7 @@ const LINE_BYTES_MAX: usize = 4 << 20;
 /// One line without its end.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line {
-    Whole(Vec<u8>),
+    Complete(Vec<u8>),
     /// The line was too long; its bytes were skipped.
     TooLong,
 }
@@ -25,9 +25,9 @@ pub(crate) fn lines() -> mpsc::Receiver<io::Result<Line>> {
     let (sender, lines) = mpsc::channel(LINES_MAX);
     thread::spawn(move || {
         let mut input = io::stdin().lock();
-        while let Some(line) = next(&mut input).transpose() {
-            let ended = line.is_err();
-            if sender.blocking_send(line).is_err() || ended {
+        while let Some(line) = read_line(&mut input).transpose() {
+            let failed = line.is_err();
+            if sender.blocking_send(line).is_err() || failed {
                 return;
             }
         }
@@ -37,11 +37,11 @@ pub(crate) fn lines() -> mpsc::Receiver<io::Result<Line>> {
 
 /// Questions to a person. The answers are lines of standard input, so a script can give them, too.
 #[derive(Debug)]
-pub(crate) struct Questions {
+pub(crate) struct Prompter {
     lines: mpsc::Receiver<io::Result<Line>>,
 }
 
-impl Questions {
+impl Prompter {
     pub(crate) fn new() -> Self {
         Self { lines: lines() }
     }
@@ -50,21 +50,21 @@ impl Questions {
     ///
     /// # Errors
     /// When the input has ended.
-    pub(crate) async fn ask(&mut self, question: &str) -> Result<String, Failure> {
+    pub(crate) async fn prompt(&mut self, label: &str) -> Result<String, Failure> {
         loop {
             if io::stdin().is_terminal() {
-                eprint!("{question}: ");
+                eprint!("{label}: ");
             }
             let response = match self.lines.recv().await {
-                Some(Ok(Line::Whole(line))) => String::from_utf8_lossy(&line).trim().to_owned(),
+                Some(Ok(Line::Complete(line))) => String::from_utf8_lossy(&line).trim().to_owned(),
                 Some(Ok(Line::TooLong)) => return Err(Failure::usage("this answer is too long")),
                 Some(Err(error)) => {
-                    let what = format!("cannot read standard input: {error}");
-                    return Err(Failure::internal(what));
+                    let message = format!("cannot read standard input: {error}");
+                    return Err(Failure::internal(message));
                 }
                 None => {
-                    let what = format!("standard input ended before this was answered: {question}");
-                    return Err(Failure::new(Exit::Credentials, what));
+                    let message = format!("standard input ended before this was answered: {label}");
+                    return Err(Failure::new(Exit::Credentials, message));
                 }
             };
             if !response.is_empty() {
@@ -74,8 +74,8 @@ impl Questions {
     }
 }
 
-fn next(input: &mut impl BufRead) -> io::Result<Option<Line>> {
-    let (mut line, mut too_long, mut any) = (Vec::new(), false, false);
+fn read_line(input: &mut impl BufRead) -> io::Result<Option<Line>> {
+    let (mut line, mut too_long, mut has_data) = (Vec::new(), false, false);
     loop {
         let bytes = match input.fill_buf() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -83,18 +83,18 @@ fn next(input: &mut impl BufRead) -> io::Result<Option<Line>> {
         };
         let end = bytes.iter().position(|byte| *byte == b'\n');
         let part = &bytes[..end.unwrap_or(bytes.len())];
-        any |= !bytes.is_empty();
+        has_data |= !bytes.is_empty();
         too_long |= line.len() + part.len() > LINE_BYTES_MAX;
         if !too_long {
             line.extend_from_slice(part);
         }
-        let (used, last) = (end.map_or(bytes.len(), |end| end + 1), bytes.is_empty());
-        input.consume(used);
-        if end.is_some() || last {
-            return Ok(match (any, too_long) {
+        let (consumed, is_eof) = (end.map_or(bytes.len(), |end| end + 1), bytes.is_empty());
+        input.consume(consumed);
+        if end.is_some() || is_eof {
+            return Ok(match (has_data, too_long) {
                 (false, _) => None,
                 (true, true) => Some(Line::TooLong),
-                (true, false) => Some(Line::Whole(line)),
+                (true, false) => Some(Line::Complete(line)),
             });
         }
     }
@@ -104,29 +104,29 @@ fn next(input: &mut impl BufRead) -> io::Result<Option<Line>> {
 mod tests {
     use super::*;
 
-    fn all(text: &[u8]) -> Vec<Line> {
+    fn read_all(text: &[u8]) -> Vec<Line> {
         let mut input = io::BufReader::with_capacity(3, text);
-        std::iter::from_fn(|| next(&mut input).expect("memory is readable")).collect()
+        std::iter::from_fn(|| read_line(&mut input).expect("memory is readable")).collect()
     }
 
-    fn whole(text: &str) -> Line {
-        Line::Whole(text.as_bytes().to_vec())
+    fn complete(text: &str) -> Line {
+        Line::Complete(text.as_bytes().to_vec())
     }
 
     #[test]
-    fn lines_end_with_newline_or_input() {
-        assert_eq!(all(b""), []);
+    fn lines_end_at_newline_or_eof() {
+        assert_eq!(read_all(b""), []);
         assert_eq!(
-            all(b"hello\n\nworld"),
-            [whole("hello"), whole(""), whole("world")]
+            read_all(b"hello\n\nworld"),
+            [complete("hello"), complete(""), complete("world")]
         );
-        assert_eq!(all(b"a\n"), [whole("a")]);
+        assert_eq!(read_all(b"a\n"), [complete("a")]);
     }
 
     #[test]
-    fn a_line_over_the_bound_is_passed_over() {
+    fn skips_overlong_line() {
         let mut text = vec![b'x'; LINE_BYTES_MAX + 1];
         text.extend_from_slice(b"\nnext\n");
-        assert_eq!(all(&text), [Line::TooLong, whole("next")]);
+        assert_eq!(read_all(&text), [Line::TooLong, complete("next")]);
     }
 }

@@ -15,10 +15,10 @@ use roost_proto::admin;
 use roost_proto::storage::NodeState;
 use serde_json::{Value, json};
 
-use crate::connection_args::{Who, parse_user};
+use crate::connection_args::{Identity, parse_user};
 use crate::device::Link;
 use crate::exit_code::{Exit, Failure};
-use crate::output::{Sent, TIMED_OUT};
+use crate::output::{SendOutput, TIMED_OUT};
 use crate::{Cli, Command, device, node_admin, output, top};
 
 fn rejection(code: Code) -> ServerError {
@@ -31,7 +31,7 @@ fn rejection(code: Code) -> ServerError {
 }
 
 #[test]
-fn the_surface_parses() {
+fn parses_valid_command_lines() {
     for line in [
         "roost node --config f --set a.b=1 --set c=2 --dump-config",
         "roost node list --json",
@@ -85,7 +85,7 @@ fn the_surface_parses() {
 }
 
 #[test]
-fn nonsense_is_rejected() {
+fn rejects_invalid_command_lines() {
     for line in [
         "roost",
         "roost fly",
@@ -113,13 +113,13 @@ fn nonsense_is_rejected() {
 
 /// Goal: the servers of clients are never used for administration, whose ports differ.
 #[test]
-fn administrators_find_the_ports_beside_the_token() {
+fn admin_commands_use_servers_listed_next_to_token() {
     let directory = tempfile::tempdir().unwrap();
     let token = directory.path().join("admin.token");
     std::fs::write(&token, "secret\n").unwrap();
     std::fs::write(directory.path().join("admin.servers"), "h:1\nh:2\n").unwrap();
-    let servers = |words: &str| {
-        let line = format!("roost status --admin-token {} {words}", token.display());
+    let servers = |flags: &str| {
+        let line = format!("roost status --admin-token {} {flags}", token.display());
         let cli = crate::parse(line.split_whitespace().map(Into::into)).unwrap();
         let Command::Status(args) = cli.command else {
             panic!("{line}")
@@ -128,13 +128,16 @@ fn administrators_find_the_ports_beside_the_token() {
     };
     let listed = servers("");
     assert!(listed.contains("h:1") && listed.contains("h:2"), "{listed}");
-    let named = servers("--server h:3");
-    assert!(named.contains("h:3") && !named.contains("h:1"), "{named}");
+    let explicit = servers("--server h:3");
+    assert!(
+        explicit.contains("h:3") && !explicit.contains("h:1"),
+        "{explicit}"
+    );
 }
 
 /// Goal: a file with certificates always means TLS, except on this host, where the file may be missing.
 #[test]
-fn a_ca_means_tls() {
+fn ca_option_enables_tls() {
     let servers = |line: &str| {
         let parsed = Cli::try_parse_from(line.split(' ')).expect(line);
         parsed.server.servers()
@@ -169,18 +172,18 @@ fn a_ca_means_tls() {
 }
 
 #[test]
-fn a_device_may_be_named() {
-    let who = |text: &str| text.parse::<Who>();
-    let device = |text: &str| who(text).map(|who| who.device);
+fn parses_optional_device_name() {
+    let identity = |text: &str| text.parse::<Identity>();
+    let device = |text: &str| identity(text).map(|identity| identity.device);
     assert_eq!(device("billing"), Ok(None));
     assert_eq!(device("billing/a"), Ok(Some("a".to_owned())));
-    assert!(who("billing/").is_err());
-    assert!(who("/a").is_err());
+    assert!(identity("billing/").is_err());
+    assert!(identity("/a").is_err());
 }
 
 /// People write numbers as they know them. Whatever they write, credentials and messages must find the same account.
 #[test]
-fn a_number_may_be_written_for_people() {
+fn normalizes_phone_numbers() {
     let parse = |text: &str| parse_user(text).map(|user| user.to_string());
     for text in [
         "+4915112345678",
@@ -200,7 +203,7 @@ fn a_number_may_be_written_for_people() {
 }
 
 #[test]
-fn a_code_may_be_typed_by_hand() {
+fn normalizes_link_codes() {
     let link: Result<Link, String> = "+49 151 12345678/abcd-efgh jk23".parse();
     let expected = Link {
         user: parse_user("+4915112345678").expect("a number"),
@@ -210,7 +213,7 @@ fn a_code_may_be_typed_by_hand() {
 }
 
 #[test]
-fn a_device_for_people() {
+fn formats_device() {
     let device = AccountDevice {
         device: 2,
         name: "tablet".to_owned(),
@@ -219,11 +222,11 @@ fn a_device_for_people() {
         last_seen_day: 20_000,
     };
     let expected = "tablet  last connected 2024-10-04  this device";
-    assert_eq!(device::line(&device), expected);
+    assert_eq!(device::format_device(&device), expected);
 }
 
 #[test]
-fn every_failure_has_its_exit_code() {
+fn maps_errors_to_exit_codes() {
     let client = |error: Error| Failure::from(error).exit().code();
     assert_eq!(
         client(Error::Unauthenticated(rejection(Code::Unauthenticated))),
@@ -234,7 +237,7 @@ fn every_failure_has_its_exit_code() {
     assert_eq!(client(Error::Rejected(rejection(Code::Internal))), 2);
     assert_eq!(client(Error::Rejected(rejection(Code::WrongPin))), 77);
     let elsewhere = rejection(Code::RegisteredElsewhere);
-    assert_eq!(client(Error::Ended(elsewhere)), 77);
+    assert_eq!(client(Error::SessionTerminated(elsewhere)), 77);
     let too_many = Failure::from(ServerError {
         retryable: true,
         retry_after: Some(Duration::from_millis(90_500)),
@@ -253,22 +256,24 @@ fn every_failure_has_its_exit_code() {
     assert_eq!(admin(rejection(Code::NotFound).into()), 1);
     let busy = |code| admin(AdminError::Unavailable(rejection(code)));
     assert_eq!((busy(Code::Unavailable), busy(Code::Overloaded)), (69, 4));
-    let late = |trouble: Option<&ConnectionState>| Failure::timed_out("late", trouble).exit();
-    assert_eq!(late(None), Exit::TimedOut);
+    let timed_out = |connection_state: Option<&ConnectionState>| {
+        Failure::timed_out("late", connection_state).exit()
+    };
+    assert_eq!(timed_out(None), Exit::TimedOut);
     assert_eq!(
-        late(Some(&ConnectionState::Rejected(rejection(
+        timed_out(Some(&ConnectionState::Rejected(rejection(
             Code::Overloaded
         )))),
         Exit::TimedOut
     );
     assert_eq!(
-        late(Some(&ConnectionState::Rejected(rejection(
+        timed_out(Some(&ConnectionState::Rejected(rejection(
             Code::Unavailable
         )))),
         Exit::Unavailable
     );
     assert_eq!(
-        late(Some(&ConnectionState::Disconnected(String::new()))),
+        timed_out(Some(&ConnectionState::Disconnected(String::new()))),
         Exit::Unavailable
     );
     assert_eq!(
@@ -278,10 +283,10 @@ fn every_failure_has_its_exit_code() {
 }
 
 #[test]
-fn an_error_is_one_line() {
+fn errors_are_single_line() {
     let failure = Failure::usage("first\n  second\n");
     assert_eq!(failure.to_string(), "first second");
-    for (line, told) in [
+    for (line, expected_text) in [
         ("roost send --as billing", "not provided: --to <PHONE>"),
         (
             "roost send --as billing --to news --untli read x",
@@ -293,8 +298,8 @@ fn an_error_is_one_line() {
         ),
     ] {
         let error = Cli::try_parse_from(line.split(' ')).expect_err(line);
-        let failure = Failure::usage(crate::complaint(&error)).to_string();
-        assert!(failure.contains(told), "{failure}");
+        let failure = Failure::usage(crate::format_usage_error(&error)).to_string();
+        assert!(failure.contains(expected_text), "{failure}");
         assert!(failure.ends_with("; see --help"), "{failure}");
         assert!(!failure.contains("Usage:"), "{failure}");
     }
@@ -305,13 +310,13 @@ fn parse(line: &str) -> Value {
 }
 
 #[test]
-fn a_sent_message_as_json() {
-    let sent = Sent::unknown("a", "bob", TIMED_OUT, true);
+fn formats_send_result_as_json() {
+    let sent = SendOutput::unknown("a", "bob", TIMED_OUT, true);
     let expected = json!({
         "id": "a", "to": "bob", "status": "unknown", "seq": null, "code": "TIMED_OUT", "retryable": true,
     });
-    assert_eq!(parse(&sent.line(true)), expected);
-    assert_eq!(sent.line(false), "a unknown (TIMED_OUT, try again)");
+    assert_eq!(parse(&sent.to_line(true)), expected);
+    assert_eq!(sent.to_line(false), "a unknown (TIMED_OUT, try again)");
 }
 
 fn delivery(kind: Kind, body: &'static [u8]) -> Delivery {
@@ -331,8 +336,8 @@ fn delivery(kind: Kind, body: &'static [u8]) -> Delivery {
 }
 
 #[test]
-fn an_entry_as_json() {
-    let line = |kind, body| parse(&output::delivery(&delivery(kind, body), true));
+fn formats_entry_as_json() {
+    let line = |kind, body| parse(&output::format_delivery(&delivery(kind, body), true));
     let expected = json!({
         "seq": 7, "id": "a", "from": "bob", "device": 2, "kind": "text", "body": "hé", "sent_at_ms": 5,
     });
@@ -346,44 +351,47 @@ fn an_entry_as_json() {
 
 /// What another device of the user has sent must not look like a message to the user.
 #[test]
-fn a_copy_names_its_recipient() {
+fn copy_shows_its_recipient() {
     let mut copy = delivery(Kind::Text, b"hi");
     copy.envelope.to = "carol".to_owned();
-    assert_eq!(output::delivery(&copy, false), "7 bob/2 -> carol: hi");
-    assert_eq!(parse(&output::delivery(&copy, true))["to"], "carol");
+    assert_eq!(
+        output::format_delivery(&copy, false),
+        "7 bob/2 -> carol: hi"
+    );
+    assert_eq!(parse(&output::format_delivery(&copy, true))["to"], "carol");
 }
 
 /// A message body must not look like another line or control the terminal.
 #[test]
-fn an_entry_for_people_is_one_harmless_line() {
-    let line = output::delivery(&delivery(Kind::Text, b"a\n8 carol/1: b\x1b[2J"), false);
+fn entry_text_is_sanitized() {
+    let line = output::format_delivery(&delivery(Kind::Text, b"a\n8 carol/1: b\x1b[2J"), false);
     assert!(!line.contains('\n') && !line.contains('\x1b'), "{line}");
 }
 
 #[test]
-fn a_receipt_as_json() {
+fn formats_receipt_as_json() {
     let receipt = Receipt {
         revision: 9,
         peer: "bob".to_owned(),
         status: Status::Expired,
         incarnation: 1,
         up_to_seq: 0,
-        exactly: vec![(2, 3)],
+        ranges: vec![(2, 3)],
         lost: Vec::new(),
     };
     let expected = json!({
         "receipt": "expired", "peer": "bob", "incarnation": 1, "up_to_seq": 0, "exactly": [[2, 3]], "lost": [],
     });
-    assert_eq!(parse(&output::receipt(&receipt, true)), expected);
+    assert_eq!(parse(&output::format_receipt(&receipt, true)), expected);
     let one = Cursor {
         incarnation: 1,
         seq: 4,
     };
-    assert_eq!(output::range("expired", 4, one), "expired: 4");
+    assert_eq!(output::format_range("expired", 4, one), "expired: 4");
 }
 
 #[test]
-fn the_nodes_as_a_table() {
+fn formats_node_table() {
     let node = |id: &str, state: NodeState| admin::Node {
         id: id.to_owned(),
         name: format!("node-{id}"),
@@ -422,11 +430,11 @@ node-2  leaving, not ready  cellar  1         1        0
 node-2 cannot leave: no room
 node-2 has not left yet: node-1 does not answer
 ";
-    assert_eq!(node_admin::table(&status), expected);
+    assert_eq!(node_admin::format_table(&status), expected);
 }
 
 #[test]
-fn the_status_as_json() {
+fn formats_status_as_json() {
     let status = admin::StatusResponse {
         cluster_id: "c".to_owned(),
         epoch: 3,
@@ -492,17 +500,17 @@ fn the_status_as_json() {
     assert_eq!(crate::status::to_json(&status), expected);
     let text = crate::status::to_text(&status);
     assert!(text.contains("term 4 time 59m 59s ahead |"), "{text}");
-    let told = "\
+    let expected_text = "\
 shard 0 gets a new replica on node-1: its node leaves
 moves are paused; see `roost shard resume-moves`
 shard meta had lost its majority and was recovered from node-1 at 1970-01-01T00:00:01Z
 ";
-    assert!(text.contains(told), "{text}");
+    assert!(text.contains(expected_text), "{text}");
 }
 
 /// Nodes are named after their hosts by default, and several nodes may run on one host.
 #[test]
-fn the_status_tells_nodes_of_one_name_apart() {
+fn status_disambiguates_nodes_with_same_name() {
     let node = |id: &str, name: &str| admin::Node {
         id: id.to_owned(),
         name: name.to_owned(),
@@ -550,29 +558,32 @@ fn top_shows_rates_and_problems() {
         leader: leader.to_owned(),
         ..admin::Shard::default()
     };
-    let look = |load| admin::StatusResponse {
+    let snapshot = |load| admin::StatusResponse {
         nodes: vec![node("1", Some(load)), node("2", None)],
         shards: vec![shard(0, "1"), shard(1, "")],
         ..admin::StatusResponse::default()
     };
-    let view = top::view(
-        &look(load(100, 10)),
-        &look(load(700, 20)),
+    let view = top::render(
+        &snapshot(load(100, 10)),
+        &snapshot(load(700, 20)),
         Duration::from_secs(2),
     );
     assert!(
         view.lines().all(|line| line.chars().count() <= 80),
         "{view}"
     );
-    for wanted in [
+    for expected in [
         "2 shards, 1 without a leader",
         "accepted 300/s",
         "shard 1 has no leader",
         "does not answer",
     ] {
-        assert!(view.contains(wanted), "{wanted} is not in:\n{view}");
+        assert!(view.contains(expected), "{expected} is not in:\n{view}");
     }
-    let served = view.lines().find(|line| line.starts_with("node-1"));
-    let words: Vec<&str> = served.unwrap_or_default().split_whitespace().collect();
-    assert_eq!(words, ["node-1", "NO", "1", "0", "300", "0", "2.0", "42%"]);
+    let node_row = view.lines().find(|line| line.starts_with("node-1"));
+    let columns: Vec<&str> = node_row.unwrap_or_default().split_whitespace().collect();
+    assert_eq!(
+        columns,
+        ["node-1", "NO", "1", "0", "300", "0", "2.0", "42%"]
+    );
 }

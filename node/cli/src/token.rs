@@ -8,7 +8,7 @@ use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
 pub(crate) fn run() -> Result<Exit, Failure> {
-    writeln!(io::stdout(), "{}", Token::draw().reveal())?;
+    writeln!(io::stdout(), "{}", Token::generate().reveal())?;
     Ok(Exit::Done)
 }
 
@@ -24,10 +24,10 @@ enum Action {
     Change(AdminArgs),
 }
 
-pub(crate) async fn change(args: AdminTokenArgs, server: &ServerArgs) -> Result<Exit, Failure> {
+pub(crate) async fn rotate(args: AdminTokenArgs, server: &ServerArgs) -> Result<Exit, Failure> {
     let Action::Change(admin) = args.action;
     admin.admin(server)?.rotate_token().await?;
-    let done = "the admin token has ended; within seconds each node writes the new one to admin.token in its data directory";
-    writeln!(io::stdout(), "{done}")?;
+    let message = "the admin token has ended; within seconds each node writes the new one to admin.token in its data directory";
+    writeln!(io::stdout(), "{message}")?;
     Ok(Exit::Done)
 }

@@ -12,7 +12,7 @@ use crate::exit_code::{Exit, Failure};
 /// Maximum number of lines about shards and warnings. More would push the nodes out of a terminal of 24 lines.
 const PROBLEMS_MAX: usize = 8;
 /// Moves the cursor to the upper left corner and clears the screen.
-const CLEAR: &str = "\x1b[H\x1b[2J";
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -34,13 +34,13 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
         let now = admin.status().await;
         let mut out = io::stdout().lock();
         if !args.once {
-            write!(out, "{CLEAR}")?;
+            write!(out, "{CLEAR_SCREEN}")?;
         }
         match now {
             Ok(now) => {
-                let looked = Instant::now();
-                write!(out, "{}", view(&before.0, &now, looked - before.1))?;
-                before = (now, looked);
+                let sampled_at = Instant::now();
+                write!(out, "{}", render(&before.0, &now, sampled_at - before.1))?;
+                before = (now, sampled_at);
             }
             Err(error) if args.once => return Err(error.into()),
             // `top` is meant for a cluster in trouble, so it continues after an error.
@@ -54,11 +54,11 @@ pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure
 }
 
 /// Shows the difference between two states of a cluster, in lines of at most 80 columns.
-pub(crate) fn view(before: &StatusResponse, now: &StatusResponse, elapsed: Duration) -> String {
+pub(crate) fn render(before: &StatusResponse, now: &StatusResponse, elapsed: Duration) -> String {
     let rates: Vec<Rates> = now
         .nodes
         .iter()
-        .map(|node| Rates::of(load(before, &node.id), node.load, elapsed))
+        .map(|node| Rates::between(node_load(before, &node.id), node.load, elapsed))
         .collect();
     let sum = |rate: fn(&Rates) -> f64| rates.iter().map(rate).sum::<f64>();
     let ready = now.nodes.iter().filter(|node| node.ready).count();
@@ -89,13 +89,13 @@ pub(crate) fn view(before: &StatusResponse, now: &StatusResponse, elapsed: Durat
         "FREE"
     );
     for (node, rates) in now.nodes.iter().zip(&rates) {
-        text += &node_line(now, node, rates);
+        text += &format_node_row(now, node, rates);
     }
-    text += &problems(now);
+    text += &format_problems(now);
     text
 }
 
-fn load(status: &StatusResponse, id: &str) -> Option<Load> {
+fn node_load(status: &StatusResponse, id: &str) -> Option<Load> {
     status.nodes.iter().find(|node| node.id == id)?.load
 }
 
@@ -111,7 +111,7 @@ struct Rates {
 
 impl Rates {
     /// All rates are 0 if the node does not answer or has restarted in between.
-    fn of(before: Option<Load>, now: Option<Load>, elapsed: Duration) -> Self {
+    fn between(before: Option<Load>, now: Option<Load>, elapsed: Duration) -> Self {
         let (Some(before), Some(now)) = (before, now) else {
             return Self::default();
         };
@@ -127,8 +127,8 @@ impl Rates {
     }
 }
 
-fn node_line(status: &StatusResponse, node: &Node, rates: &Rates) -> String {
-    let leads = status.shards.iter().filter(|shard| shard.leader == node.id);
+fn format_node_row(status: &StatusResponse, node: &Node, rates: &Rates) -> String {
+    let led_shards = status.shards.iter().filter(|shard| shard.leader == node.id);
     let name: String = node.name.chars().take(20).collect();
     let Some(load) = node.load else {
         return format!("{name:20} {:>5}   does not answer\n", "NO");
@@ -136,7 +136,7 @@ fn node_line(status: &StatusResponse, node: &Node, rates: &Rates) -> String {
     format!(
         "{name:20} {:>5} {:>5} {:>8} {:>9.0} {:>9.0} {:>7.1} {:>4.0}%\n",
         if node.ready { "yes" } else { "NO" },
-        leads.count(),
+        led_shards.count(),
         load.sessions,
         rates.accepted,
         rates.delivered,
@@ -146,18 +146,18 @@ fn node_line(status: &StatusResponse, node: &Node, rates: &Rates) -> String {
 }
 
 /// Shards that need attention, and the warnings of the nodes.
-fn problems(status: &StatusResponse) -> String {
+fn format_problems(status: &StatusResponse) -> String {
     let shards = status.shards.iter().filter_map(|shard| {
         let name = roost_base::types::ShardId(shard.id);
-        let away = shard
+        let unreachable = shard
             .replicas
             .iter()
             .filter(|replica| replica.role == "unreachable");
-        match (shard.leader.is_empty(), away.count()) {
+        match (shard.leader.is_empty(), unreachable.count()) {
             (true, _) => Some(format!("shard {name} has no leader")),
             (false, 0) => None,
-            (false, away) => Some(format!(
-                "shard {name} has {away} of {} replicas unreachable",
+            (false, unreachable) => Some(format!(
+                "shard {name} has {unreachable} of {} replicas unreachable",
                 shard.replicas.len()
             )),
         }

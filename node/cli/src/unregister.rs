@@ -4,10 +4,10 @@ use std::io::{IsTerminal as _, Write as _};
 
 use roost_client::Credentials;
 
-use crate::connection_args::{ServerArgs, Who, parse_user};
+use crate::connection_args::{Identity, ServerArgs, parse_user};
 use crate::exit_code::{Exit, Failure};
 use crate::registration_lock;
-use crate::stdin::Questions;
+use crate::stdin::Prompter;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -16,23 +16,23 @@ At a terminal the command asks for the phone number again first.")]
 pub(crate) struct Args {
     /// Your account. DEVICE may be left out if the account has only one device here.
     #[arg(value_name = "PHONE[/DEVICE]")]
-    who: Who,
+    who: Identity,
 }
 
 pub(crate) async fn run(args: Args, server: &ServerArgs) -> Result<Exit, Failure> {
     let user = &args.who.user;
-    let account = server.own_account(&args.who)?;
-    let mut questions = Questions::new();
+    let account = server.account_client(&args.who)?;
+    let mut prompter = Prompter::new();
     if std::io::stdin().is_terminal() {
-        let question = format!("To delete the account {user}, type its phone number again");
-        let response = questions.ask(&question).await?;
+        let prompt = format!("To delete the account {user}, type its phone number again");
+        let response = prompter.prompt(&prompt).await?;
         if parse_user(&response).as_ref() != Ok(user) {
             return Err(Failure::usage(
                 "this is another number: nothing was deleted",
             ));
         }
     }
-    let lock = registration_lock::current_code(&account, &mut questions).await?;
+    let lock = registration_lock::prompt_for_current_code(&account, &mut prompter).await?;
     account.delete(&lock).await?;
     Credentials::remove_all(&server.credentials_dir()?, user.as_str())?;
     writeln!(std::io::stdout(), "deleted {user}")?;

@@ -9,7 +9,7 @@ use roost_proto::storage::NodeState;
 
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
-use crate::output::time;
+use crate::output::format_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -59,10 +59,10 @@ fn to_text(status: &StatusResponse) -> String {
             node.name, node.version
         );
     }
-    text + "next: " + &next(status, &nodes, newest)
+    text + "next: " + &next_step(status, &nodes, newest)
 }
 
-fn next(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
+fn next_step(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
     let behind = nodes.iter().filter(|node| node.feature_level < newest);
     let behind: Vec<&str> = behind.map(|node| node.name.as_str()).collect();
     let unready = nodes.iter().filter(|node| !node.ready);
@@ -81,7 +81,7 @@ fn next(status: &StatusResponse, nodes: &[&Node], newest: u32) -> String {
     } else if newest > status.active_level {
         let when = match status.auto_upgrade_ms {
             0 => "in a day".to_owned(),
-            at_ms => format!("at {}", time(at_ms)),
+            at_ms => format!("at {}", format_time(at_ms)),
         };
         format!(
             "level {newest} becomes active {when}, or now with `roost upgrade finish`. Until then every node can go back"

@@ -2,19 +2,19 @@
 
 use std::sync::LazyLock;
 
-use roost_base::versions::{CLIENT_WIRE, PEER_WIRE, feature_level};
+use roost_base::versions::{CLIENT_WIRE_VERSION, PEER_WIRE_VERSION, feature_level};
 use roost_state::storage::value;
 
-static TEXT: LazyLock<String> = LazyLock::new(|| {
+static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "{PROGRAM}\nfeature level {}\nwire format {CLIENT_WIRE}\npeer wire format {PEER_WIRE}\nstorage format {}",
+        "{BUILD_VERSION}\nfeature level {}\nwire format {CLIENT_WIRE_VERSION}\npeer wire format {PEER_WIRE_VERSION}\nstorage format {}",
         feature_level(),
         value::VERSION,
     )
 });
 
 /// The version of this program, with the commit that it was built from.
-pub(crate) const PROGRAM: &str = concat!(
+pub(crate) const BUILD_VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
     " (commit ",
     env!("ROOST_COMMIT"),
@@ -22,6 +22,6 @@ pub(crate) const PROGRAM: &str = concat!(
 );
 
 /// The package's version with the commit it was built from, and the versions of all formats.
-pub(crate) fn text() -> &'static str {
-    &TEXT
+pub(crate) fn long_version() -> &'static str {
+    &LONG_VERSION
 }

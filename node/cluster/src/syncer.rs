@@ -11,7 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_base::{failpoints, metrics};
 use roost_state::storage::{Error, Store};
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 
 /// Number of syncs whose durations are remembered. The median of five ignores two stalls.
-const REMEMBERED: usize = 5;
+const LATENCY_SAMPLES: usize = 5;
 
 /// Called when the requested writes are durable. Must not block.
 pub type Callback = Box<dyn FnOnce() + Send>;
@@ -32,9 +32,9 @@ pub struct Stats {
     /// Syncs that succeeded.
     pub syncs: u64,
     /// Requests that were answered.
-    pub answered: u64,
+    pub completed: u64,
     /// The usual duration of a sync on this disk: the median of the last five. Zero until three syncs have finished.
-    pub usual: Duration,
+    pub median_latency: Duration,
 }
 
 /// See the module. Dropping the syncer does a last sync and answers all waiting requests. It blocks while the disk
@@ -44,16 +44,16 @@ pub struct Syncer {
     worker: Worker,
 }
 
-type Takes = Arc<dyn Fn() -> Duration + Send + Sync>;
+type LatencyFn = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// Where the syncs run.
 enum Worker {
     /// In each request, before it returns.
-    Request,
+    Inline,
     /// In a separate thread.
     Thread(JoinHandle<()>),
     /// In a task that takes this long for each sync.
-    Task(Takes),
+    Task(LatencyFn),
 }
 
 type OnFailure = Box<dyn FnOnce(Error) + Send>;
@@ -68,27 +68,27 @@ struct Shared {
 
 #[derive(Default)]
 struct Queue {
-    waiting: Vec<Callback>,
+    pending: Vec<Callback>,
     stopping: bool,
-    sync_began: Option<Instant>,
+    sync_started: Option<Instant>,
     stats: Stats,
-    took: [Duration; REMEMBERED],
+    latencies: [Duration; LATENCY_SAMPLES],
     on_failure: Option<OnFailure>,
 }
 
 /// A sync in progress.
-struct Began {
-    at: Instant,
+struct ActiveSync {
+    started: Instant,
     callbacks: Vec<Callback>,
 }
 
 impl Queue {
-    fn note(&mut self, took: Duration) {
-        self.took[self.stats.syncs as usize % REMEMBERED] = took;
+    fn record_latency(&mut self, latency: Duration) {
+        self.latencies[self.stats.syncs as usize % LATENCY_SAMPLES] = latency;
         self.stats.syncs += 1;
-        let mut sorted = self.took;
+        let mut sorted = self.latencies;
         sorted.sort_unstable();
-        self.stats.usual = sorted[REMEMBERED / 2];
+        self.stats.median_latency = sorted[LATENCY_SAMPLES / 2];
     }
 }
 
@@ -121,7 +121,7 @@ impl Syncer {
                 work: Condvar::new(),
                 failed: AtomicBool::new(false),
             }),
-            worker: Worker::Request,
+            worker: Worker::Inline,
         }
     }
 
@@ -130,26 +130,26 @@ impl Syncer {
     #[must_use]
     pub fn slow(
         store: Arc<dyn Store>,
-        takes: impl Fn() -> Duration + Send + Sync + 'static,
+        latency: impl Fn() -> Duration + Send + Sync + 'static,
         on_failure: impl FnOnce(Error) + Send + 'static,
     ) -> Self {
         let mut syncer = Self::inline(store, on_failure);
-        syncer.worker = Worker::Task(Arc::new(takes));
+        syncer.worker = Worker::Task(Arc::new(latency));
         syncer
     }
 
     /// Calls `callback` when every batch written before this call is durable, and never if the sync fails.
     pub fn request(&self, callback: Callback) {
-        self.shared.queue.lock().waiting.push(callback);
+        self.shared.queue.lock().pending.push(callback);
         match &self.worker {
-            Worker::Request => self.shared.sync_waiting(),
+            Worker::Inline => self.shared.sync_pending(),
             Worker::Thread(_) => {
                 self.shared.work.notify_one();
             }
-            Worker::Task(takes) if self.outstanding_since().is_none() => {
-                let began = self.shared.begin();
+            Worker::Task(latency) if self.outstanding_since().is_none() => {
+                let active = self.shared.begin();
                 let shared = Arc::clone(&self.shared);
-                tokio::spawn(shared.sync_slowly(began, Arc::clone(takes)));
+                tokio::spawn(shared.sync_with_latency(active, Arc::clone(latency)));
             }
             Worker::Task(_) => {}
         }
@@ -159,13 +159,13 @@ impl Syncer {
     /// heartbeats.
     #[must_use]
     pub fn outstanding_since(&self) -> Option<Instant> {
-        self.shared.queue.lock().sync_began
+        self.shared.queue.lock().sync_started
     }
 
     /// Number of waiting requests, without those that the sync in progress will answer.
     #[must_use]
-    pub fn waiting(&self) -> usize {
-        self.shared.queue.lock().waiting.len()
+    pub fn pending_requests(&self) -> usize {
+        self.shared.queue.lock().pending.len()
     }
 
     /// The statistics so far.
@@ -179,7 +179,7 @@ impl Drop for Syncer {
     fn drop(&mut self) {
         self.shared.queue.lock().stopping = true;
         self.shared.work.notify_one();
-        let Worker::Thread(thread) = mem::replace(&mut self.worker, Worker::Request) else {
+        let Worker::Thread(thread) = mem::replace(&mut self.worker, Worker::Inline) else {
             return;
         };
         // A callback may hold the last handle. Then this is the syncer's thread, which cannot join itself and ends on
@@ -192,73 +192,73 @@ impl Drop for Syncer {
 
 impl Shared {
     fn run(&self) {
-        let mut last_began: Option<Instant> = None;
+        let mut last_started: Option<Instant> = None;
         while self.wait_for_work() && !self.failed.load(Ordering::Acquire) {
-            if let Some(last_began) = last_began {
-                thread::sleep(INTERVAL_MIN.saturating_sub(last_began.elapsed()));
+            if let Some(last_started) = last_started {
+                thread::sleep(INTERVAL_MIN.saturating_sub(last_started.elapsed()));
             }
-            last_began = Some(Instant::now());
-            self.sync_waiting();
+            last_started = Some(Instant::now());
+            self.sync_pending();
         }
     }
 
     /// Returns false when the syncer stops and no request waits.
     fn wait_for_work(&self) -> bool {
         let mut queue = self.queue.lock();
-        while queue.waiting.is_empty() && !queue.stopping {
+        while queue.pending.is_empty() && !queue.stopping {
             self.work.wait(&mut queue);
         }
-        !queue.waiting.is_empty()
+        !queue.pending.is_empty()
     }
 
     /// Does one sync for all waiting requests. Requests that arrive meanwhile wait for the next sync.
-    fn sync_waiting(&self) {
+    fn sync_pending(&self) {
         if !self.failed.load(Ordering::Acquire) {
             self.finish(self.begin());
         }
     }
 
-    fn begin(&self) -> Began {
-        let at = Instant::now();
+    fn begin(&self) -> ActiveSync {
+        let started = Instant::now();
         let mut queue = self.queue.lock();
-        queue.sync_began = Some(at);
-        let callbacks = mem::take(&mut queue.waiting);
-        Began { at, callbacks }
+        queue.sync_started = Some(started);
+        let callbacks = mem::take(&mut queue.pending);
+        ActiveSync { started, callbacks }
     }
 
-    fn finish(&self, Began { at, callbacks }: Began) {
+    fn finish(&self, ActiveSync { started, callbacks }: ActiveSync) {
         // Zero except in builds for tests.
         thread::sleep(failpoints::sync_delay());
-        let synced = if failpoints::on(Break::NoSync) {
+        let synced = if failpoints::on(Failpoint::NoSync) {
             Ok(())
         } else {
             self.store.sync()
         };
         match synced {
-            Ok(()) => self.answer(callbacks, at.elapsed()),
+            Ok(()) => self.complete(callbacks, started.elapsed()),
             Err(error) => self.fail(error),
         }
     }
 
     /// Syncs until no request waits.
-    async fn sync_slowly(self: Arc<Self>, mut began: Began, takes: Takes) {
+    async fn sync_with_latency(self: Arc<Self>, mut active: ActiveSync, latency: LatencyFn) {
         loop {
-            tokio::time::sleep(takes()).await;
-            self.finish(began);
-            if self.failed.load(Ordering::Acquire) || self.queue.lock().waiting.is_empty() {
+            tokio::time::sleep(latency()).await;
+            self.finish(active);
+            if self.failed.load(Ordering::Acquire) || self.queue.lock().pending.is_empty() {
                 return;
             }
-            began = self.begin();
+            active = self.begin();
         }
     }
 
-    fn answer(&self, callbacks: Vec<Callback>, took: Duration) {
-        metrics::SYNC_LATENCY.handle().record(took);
+    fn complete(&self, callbacks: Vec<Callback>, latency: Duration) {
+        metrics::SYNC_LATENCY.handle().record(latency);
         {
             let mut queue = self.queue.lock();
-            queue.sync_began = None;
-            queue.note(took);
-            queue.stats.answered += callbacks.len() as u64;
+            queue.sync_started = None;
+            queue.record_latency(latency);
+            queue.stats.completed += callbacks.len() as u64;
         }
         for callback in callbacks {
             callback();
@@ -297,22 +297,24 @@ mod tests {
     }
 
     #[test]
-    fn inline_syncs_within_the_request() {
+    fn inline_syncer_syncs_during_request() {
         let store = MemoryStore::new();
         let syncer = Syncer::inline(Arc::new(store.clone()), never_fails);
         put(&store);
         let (response, responses) = mpsc::channel();
-        let then = store.clone();
-        syncer.request(Box::new(move || response.send(then.unsynced()).unwrap()));
+        let observed_store = store.clone();
+        syncer.request(Box::new(move || {
+            response.send(observed_store.unsynced()).unwrap()
+        }));
         assert_eq!(responses.try_recv(), Ok(0));
-        assert_eq!((store.syncs(), syncer.stats().answered), (1, 1));
+        assert_eq!((store.syncs(), syncer.stats().completed), (1, 1));
         assert_eq!(syncer.outstanding_since(), None);
     }
 
     /// While one sync hangs, further requests wait, none is answered, and the hang is visible. One more sync then
     /// answers all of them, in order.
     #[test]
-    fn waiting_requests_share_one_sync() {
+    fn pending_requests_share_one_sync() {
         const REQUESTS: usize = 100;
         let store = MemoryStore::new();
         let syncer = Syncer::start(Arc::new(store.clone()), never_fails).unwrap();
@@ -328,33 +330,33 @@ mod tests {
             thread::yield_now();
         }
         (1..REQUESTS).for_each(request);
-        assert_eq!(syncer.waiting(), REQUESTS - 1);
+        assert_eq!(syncer.pending_requests(), REQUESTS - 1);
         assert!(responses.try_recv().is_err());
         store.block_syncs(false);
         for number in 0..REQUESTS {
             assert_eq!(responses.recv().unwrap(), number);
         }
         assert_eq!((store.syncs(), store.unsynced()), (2, 0));
-        assert_eq!(syncer.stats().answered, REQUESTS as u64);
+        assert_eq!(syncer.stats().completed, REQUESTS as u64);
     }
 
     /// Goal: deadlines follow a disk that is always slow, and ignore single stalls.
     #[tokio::test(start_paused = true)]
-    async fn the_usual_time_of_a_sync_leaves_stalls_out() {
+    async fn median_latency_ignores_stalls() {
         let mut queue = Queue::default();
-        let [quick, slow] = [2, 250].map(Duration::from_millis);
-        for took in [quick, slow, quick, slow, quick, quick, slow] {
-            queue.note(took);
-            assert!(queue.stats.usual <= quick, "{:?}", queue.stats);
+        let [fast, slow] = [2, 250].map(Duration::from_millis);
+        for latency in [fast, slow, fast, slow, fast, fast, slow] {
+            queue.record_latency(latency);
+            assert!(queue.stats.median_latency <= fast, "{:?}", queue.stats);
         }
-        for _ in 0..REMEMBERED {
-            queue.note(slow);
+        for _ in 0..LATENCY_SAMPLES {
+            queue.record_latency(slow);
         }
-        assert_eq!(queue.stats.usual, slow);
+        assert_eq!(queue.stats.median_latency, slow);
     }
 
     #[test]
-    fn after_a_failure_nobody_is_answered() {
+    fn no_request_completes_after_failure() {
         let store = MemoryStore::new();
         let (failure, failures) = mpsc::channel();
         let syncer = Syncer::start(Arc::new(store.clone()), move |error| {
@@ -362,19 +364,19 @@ mod tests {
         })
         .unwrap();
         let (response, responses) = mpsc::channel();
-        let again = response.clone();
+        let second_response = response.clone();
         store.fail_syncs(true);
         syncer.request(Box::new(move || response.send(()).unwrap()));
         assert!(matches!(failures.recv().unwrap(), Error::Io { .. }));
         store.fail_syncs(false);
-        syncer.request(Box::new(move || again.send(()).unwrap()));
+        syncer.request(Box::new(move || second_response.send(()).unwrap()));
         assert!(syncer.outstanding_since().is_some());
         drop(syncer);
         assert!(responses.try_recv().is_err());
     }
 
     #[test]
-    fn stopping_answers_what_waits() {
+    fn drop_completes_pending_requests() {
         let store = MemoryStore::new();
         let syncer = Syncer::start(Arc::new(store.clone()), never_fails).unwrap();
         let (response, responses) = mpsc::channel();

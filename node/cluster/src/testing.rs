@@ -29,12 +29,14 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::blobs::Blobs;
-use crate::context::{Health, Newcomers, NodeContext, Placement, REQUEST_TIMEOUT};
-use crate::peer::{self, AttachmentId, Lane, Peers, PushSink, StoreAges};
+use crate::context::{Health, JoinRequests, NodeContext, Placement, REQUEST_TIMEOUT};
+use crate::peer::{self, AttachmentId, Lane, Peers, PushSink, SyncCounts};
 use crate::raft::{GroupConfig, RaftGroup, Timing};
 use crate::replica::clock::ShardClock;
-use crate::replica::{self, Bounds, JobQueues, Parts, Replicas, Rules, RulesNow};
-use crate::router::{Allowance, Router};
+use crate::replica::{
+    self, BatchRules, JobQueues, ProposerLimits, ReplicaConfig, Replicas, RulesProvider,
+};
+use crate::router::{Credits, Router};
 use crate::syncer::Syncer;
 
 /// A group of one replica, which leads.
@@ -42,9 +44,9 @@ pub async fn leader() -> Arc<RaftGroup> {
     let group = follower().await;
     let members = BTreeMap::from([(group.replica(), node(1))]);
     group.initialize(members).await.unwrap();
-    let mut lead = group.lead();
-    let leads = lead.wait_for(|lead| lead.applied_own_term && lead.is_followed);
-    leads.await.unwrap();
+    let mut lead = group.leader_info();
+    let elected = lead.wait_for(|lead| lead.applied_own_term && lead.has_quorum_ack);
+    elected.await.unwrap();
     group
 }
 
@@ -61,28 +63,28 @@ pub async fn follower() -> Arc<RaftGroup> {
             shards: 1,
             secret: ClusterSecret::default(),
         }),
-        peers: Arc::new(Script::new(|_, _| None)),
+        peers: Arc::new(MockPeers::new(|_, _| None)),
         timing: Timing::LOCAL,
         log_cache_bytes_max: 1 << 20,
-        pace: Arc::default(),
+        snapshot_limits: Arc::default(),
         effects: Arc::new(|_| ()),
     });
     Arc::new(group.await.unwrap())
 }
 
 /// A clock that always shows noon.
-pub fn noon() -> Arc<ShardClock> {
+pub fn noon_clock() -> Arc<ShardClock> {
     Arc::new(ShardClock::new(Arc::new(|| NOON_MS), |_| true))
 }
 
 /// The parts of a replica of this group, on a healthy node.
-pub fn parts(group: &Arc<RaftGroup>) -> Parts {
-    Parts {
+pub fn replica_config(group: &Arc<RaftGroup>) -> ReplicaConfig {
+    ReplicaConfig {
         shard: SHARD,
         secret: ClusterSecret::default(),
-        clock: noon(),
+        clock: noon_clock(),
         rules: rules(),
-        bounds: Bounds {
+        limits: ProposerLimits {
             batch_entries_max: 4,
             batch_bytes_max: 1 << 20,
             pending_max: 100,
@@ -93,15 +95,15 @@ pub fn parts(group: &Arc<RaftGroup>) -> Parts {
         outbox: Arc::default(),
         external_jobs: JobQueues::new().0,
         disk_low: Arc::new(|| false),
-        vitals: Arc::default(),
-        disk_hangs: watch::channel(false).1,
+        peer_health: Arc::default(),
+        disk_stalled: watch::channel(false).1,
         group: Arc::clone(group),
     }
 }
 
 /// [`limits`], and the newest feature level.
-pub fn rules() -> RulesNow {
-    Arc::new(|| Rules {
+pub fn rules() -> RulesProvider {
+    Arc::new(|| BatchRules {
         limits: limits(),
         level: roost_base::versions::FEATURE_LEVEL,
     })
@@ -124,11 +126,11 @@ pub async fn propose(group: &RaftGroup, commands: Vec<command::Command>) -> Vec<
     group.propose(batch.encode_to_vec().into()).await.unwrap()
 }
 
-type Answer = Box<dyn Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync>;
+type Handler = Box<dyn Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync>;
 
 /// Other nodes, which answer as a test says.
-pub struct Script {
-    answer: Answer,
+pub struct MockPeers {
+    handler: Handler,
     calls: Mutex<Vec<(NodeId, Request)>>,
     /// How long each answer takes.
     delay: Duration,
@@ -138,13 +140,13 @@ pub struct Script {
     lost: watch::Sender<BTreeSet<NodeId>>,
 }
 
-impl Script {
+impl MockPeers {
     /// `answer` returns `None` for a node that cannot be reached.
     pub fn new(
-        response: impl Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync + 'static,
+        handler: impl Fn(NodeId, &Request) -> Option<Response> + std::marker::Send + Sync + 'static,
     ) -> Self {
         Self {
-            answer: Box::new(response),
+            handler: Box::new(handler),
             calls: Mutex::default(),
             delay: Duration::from_millis(1),
             attached: None,
@@ -154,18 +156,18 @@ impl Script {
     }
 
     /// Makes these nodes unreachable from now on, as the links report it.
-    pub fn lose(&self, nodes: impl IntoIterator<Item = NodeId>) {
+    pub fn set_unreachable(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.lost.send_replace(nodes.into_iter().collect());
     }
 
     /// The same, and attaching succeeds.
-    pub fn attaching(mut self) -> Self {
+    pub fn with_attachments(mut self) -> Self {
         self.attached = Some(Mutex::default());
         self
     }
 
     /// The newest attachment's request, and the sink of its pushes.
-    pub fn newest_attachment(&self) -> (AttachRequest, PushSink) {
+    pub fn last_attachment(&self) -> (AttachRequest, PushSink) {
         let attached = self.attached.as_ref().unwrap().lock();
         attached.last().cloned().unwrap()
     }
@@ -185,14 +187,14 @@ impl Script {
     }
 
     /// The grants so far.
-    pub fn granted(&self) -> Vec<Allowance> {
+    pub fn granted(&self) -> Vec<Credits> {
         let grants = self.grants.lock();
-        let rooms = grants.iter().map(|grant| Allowance {
+        let credits = grants.iter().map(|grant| Credits {
             entries: grant.entries,
             bytes: grant.bytes,
             notices: grant.notices,
         });
-        rooms.collect()
+        credits.collect()
     }
 
     /// The nodes that were called so far.
@@ -203,13 +205,15 @@ impl Script {
     /// The commands proposed so far.
     pub fn proposed(&self) -> Vec<command::Command> {
         let calls = self.calls.lock();
-        let commands = calls.iter().filter_map(|(_, request)| command_of(request));
+        let commands = calls
+            .iter()
+            .filter_map(|(_, request)| proposed_command(request));
         commands.collect()
     }
 }
 
 /// The command in a request, if it proposes one.
-pub fn command_of(request: &Request) -> Option<command::Command> {
+pub fn proposed_command(request: &Request) -> Option<command::Command> {
     match &request.request {
         Some(request::Request::Shard(ShardRequest {
             request: Some(shard_request::Request::Propose(proposal)),
@@ -220,7 +224,7 @@ pub fn command_of(request: &Request) -> Option<command::Command> {
 }
 
 /// An outcome as a leader sends it.
-pub fn answered(outcome: roost_proto::storage::outcome::Outcome) -> Option<Response> {
+pub fn outcome_response(outcome: roost_proto::storage::outcome::Outcome) -> Option<Response> {
     let outcome = Outcome::from(outcome);
     Some(Response {
         response: Some(response::Response::Shard(ShardResponse {
@@ -230,9 +234,12 @@ pub fn answered(outcome: roost_proto::storage::outcome::Outcome) -> Option<Respo
 }
 
 /// The answer of a leader that counts in limits. `None` for other requests.
-pub fn counted(limiter: &KeyedRateLimiter<(u64, u32)>, request: &Request) -> Option<Response> {
+pub fn charge_response(
+    limiter: &KeyedRateLimiter<(u64, u32)>,
+    request: &Request,
+) -> Option<Response> {
     let Some(request::Request::Shard(ShardRequest {
-        request: Some(shard_request::Request::Charge(spend)),
+        request: Some(shard_request::Request::Charge(charge)),
         ..
     })) = &request.request
     else {
@@ -240,19 +247,21 @@ pub fn counted(limiter: &KeyedRateLimiter<(u64, u32)>, request: &Request) -> Opt
     };
     Some(Response {
         response: Some(response::Response::Shard(ShardResponse {
-            response: Some(shard_response::Response::Charge(limiter.spend(spend))),
+            response: Some(shard_response::Response::Charge(
+                limiter.handle_charge(charge),
+            )),
         })),
     })
 }
 
 /// A failure as a node sends it.
-pub fn failed(error: replica::Error) -> Option<Response> {
+pub fn failure_response(error: replica::Error) -> Option<Response> {
     Some(Response {
         response: Some(response::Response::Failure(Failure::from(error))),
     })
 }
 
-impl Peers for Script {
+impl Peers for MockPeers {
     fn call(
         &self,
         node: NodeId,
@@ -261,8 +270,8 @@ impl Peers for Script {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, peer::Error>> {
         // Unless the test says otherwise, no limit is reached.
-        let allowed = || counted(&KeyedRateLimiter::default(), &request);
-        let response = (self.answer)(node, &request).or_else(allowed);
+        let allowed = || charge_response(&KeyedRateLimiter::default(), &request);
+        let response = (self.handler)(node, &request).or_else(allowed);
         self.calls.lock().push((node, request));
         async move {
             tokio::time::sleep(self.delay).await;
@@ -294,25 +303,25 @@ impl Peers for Script {
 
     fn detach(&self, _: NodeId, _: Detach) {}
 
-    fn lost(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+    fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.lost.subscribe()
     }
 }
 
 /// The router of a node that holds no replica, in a cluster of three, with one shard.
-pub fn router(script: &Arc<Script>) -> Arc<Router> {
-    router_of(1, script)
+pub fn router(peers: &Arc<MockPeers>) -> Arc<Router> {
+    router_with_shards(1, peers)
 }
 
 /// As [`router`], with this many shards.
-pub fn router_of(shards: u32, script: &Arc<Script>) -> Arc<Router> {
-    let replicas = Replicas::new(context(shards), Arc::clone(script) as Arc<_>);
+pub fn router_with_shards(shards: u32, peers: &Arc<MockPeers>) -> Arc<Router> {
+    let replicas = Replicas::new(context(shards), Arc::clone(peers) as Arc<_>);
     Arc::new(Router::new(Arc::new(replicas)))
 }
 
 /// The replicas of a node in a cluster of three, with one shard. None is open yet.
-pub fn replicas(script: &Arc<Script>) -> Arc<Replicas> {
-    Arc::new(Replicas::new(context(1), Arc::clone(script) as Arc<_>))
+pub fn replicas(peers: &Arc<MockPeers>) -> Arc<Replicas> {
+    Arc::new(Replicas::new(context(1), Arc::clone(peers) as Arc<_>))
 }
 
 /// The first node of a cluster of three, with this many shards. All nodes have the same name.
@@ -326,10 +335,10 @@ fn context(shards: u32) -> Arc<NodeContext> {
     let nodes = (1..=3).map(record).collect();
     let plan =
         roost_state::placement::plan("tested".to_owned(), nodes, shards, 3, bytes::Bytes::new());
-    let placement = Placement::from_state(&roost_state::placement::founded(&plan.unwrap()));
+    let placement = Placement::from_state(&roost_state::placement::initial_state(&plan.unwrap()));
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     Arc::new(NodeContext {
-        me: node(1),
+        node_id: node(1),
         record: record(1),
         config: Config {
             name: String::new(),
@@ -338,12 +347,12 @@ fn context(shards: u32) -> Arc<NodeContext> {
         reloaded: watch::Sender::default(),
         request_timeout: REQUEST_TIMEOUT,
         syncer: Arc::new(Syncer::inline(Arc::clone(&store), |_| ())),
-        ages: Arc::new(StoreAges::new(1, 1, Arc::clone(&store)).unwrap()),
+        sync_counts: Arc::new(SyncCounts::new(1, 1, Arc::clone(&store)).unwrap()),
         blobs: Arc::new(Blobs::new("/nonexistent/media".into())),
         store,
-        wall: Arc::new(|| NOON_MS),
+        wall_clock: Arc::new(|| NOON_MS),
         health: Health::default(),
-        newcomers: Newcomers::default(),
+        join_requests: JoinRequests::default(),
         metrics: None,
         placements: watch::Sender::new(Arc::new(placement.unwrap())),
         store_failed: CancellationToken::new(),

@@ -12,14 +12,14 @@ use crate::session::Sessions;
 
 /// The listeners answer from the start of the process, and the gate opens when the node belongs to its cluster. Until then
 /// the answer is that the node is not ready.
-pub struct Gate {
+pub struct ServiceHandle {
     /// What all parts of this node share.
     pub context: Arc<NodeContext>,
     sessions: OnceLock<Arc<Sessions>>,
     media: OnceLock<Arc<Media>>,
 }
 
-impl Gate {
+impl ServiceHandle {
     /// A closed gate.
     #[must_use]
     pub fn new(context: Arc<NodeContext>) -> Self {
@@ -31,7 +31,7 @@ impl Gate {
     }
 
     /// Lets clients in from now on. Only the first call has an effect.
-    pub fn open(&self, sessions: Arc<Sessions>, media: Arc<Media>) {
+    pub fn initialize(&self, sessions: Arc<Sessions>, media: Arc<Media>) {
         drop(self.media.set(media));
         drop(self.sessions.set(sessions));
     }
@@ -47,9 +47,9 @@ impl Gate {
     /// # Errors
     /// `UNAVAILABLE` while the node waits for its cluster.
     pub fn sessions(&self) -> Result<&Arc<Sessions>, Error> {
-        const WAITS: &str = "the node waits for its cluster; see /readyz";
-        let waits = || client_errors::retryable(Code::Unavailable, WAITS, 0);
-        self.sessions.get().ok_or_else(waits)
+        const NOT_READY: &str = "the node waits for its cluster; see /readyz";
+        let not_ready = || client_errors::retryable(Code::Unavailable, NOT_READY, 0);
+        self.sessions.get().ok_or_else(not_ready)
     }
 
     /// Checks that clients may be sent to this node, and sets the metric that says so.

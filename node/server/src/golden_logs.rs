@@ -40,9 +40,9 @@ const HOME: Home = Home {
 };
 
 /// The recording of one feature level. Each file is a list of byte strings.
-struct Recording(PathBuf);
+struct GoldenDir(PathBuf);
 
-impl Recording {
+impl GoldenDir {
     fn read(&self, name: &str) -> Vec<Bytes> {
         let (mut bytes, mut parts) = (
             Bytes::from(fs::read(self.0.join(name)).unwrap()),
@@ -64,13 +64,13 @@ impl Recording {
         fs::write(self.0.join(name), bytes).unwrap();
     }
 
-    fn expect(&self, name: &str, parts: &[Bytes]) {
+    fn assert_matches(&self, name: &str, parts: &[Bytes]) {
         let recorded = self.read(name);
-        let different = recorded.iter().zip(parts).position(|(old, new)| old != new);
+        let first_mismatch = recorded.iter().zip(parts).position(|(old, new)| old != new);
         let file = self.0.join(name);
         assert!(
-            different.is_none() && recorded.len() == parts.len(),
-            "{}: this build computes other bytes, first in part {different:?}; see \"Changing a format\" in CONTRIBUTING.md",
+            first_mismatch.is_none() && recorded.len() == parts.len(),
+            "{}: this build computes other bytes, first in part {first_mismatch:?}; see \"Changing a format\" in CONTRIBUTING.md",
             file.display()
         );
     }
@@ -79,12 +79,12 @@ impl Recording {
         fs::create_dir_all(&self.0).unwrap();
         let mut bytes = vec![0; 1 << 20];
         SmallRng::seed_from_u64(1).fill_bytes(&mut bytes);
-        let log = command_generator::log(&bytes, COMMANDS);
+        let log = command_generator::generate_log(&bytes, COMMANDS);
         let mut rest = &log[..];
         let batches = std::iter::from_fn(|| command_generator::next_batch(&mut rest, 8));
         let log: Vec<Bytes> = batches.map(|batch| batch.encode_to_vec().into()).collect();
         self.write("log", &log);
-        for (name, parts) in computed(&log) {
+        for (name, parts) in compute_outputs(&log) {
             self.write(name, &parts);
         }
         let group = testing::leader().await;
@@ -94,14 +94,17 @@ impl Recording {
         let mut export = group.export().unwrap();
         let chunks: Vec<Bytes> = std::iter::from_fn(|| export.next_chunk().unwrap()).collect();
         self.write("snapshot", &chunks);
-        let fields: Vec<String> = fields().into_iter().map(|field| field + "\n").collect();
+        let fields: Vec<String> = schema_lines()
+            .into_iter()
+            .map(|field| field + "\n")
+            .collect();
         fs::write(self.0.join("fields.txt"), fields.concat()).unwrap();
     }
 
     fn check(&self) {
         let log = self.read("log");
-        for (name, parts) in computed(&log) {
-            self.expect(name, &parts);
+        for (name, parts) in compute_outputs(&log) {
+            self.assert_matches(name, &parts);
         }
 
         let store = Arc::new(MemoryStore::new());
@@ -117,17 +120,17 @@ impl Recording {
             "the snapshot gives another state"
         );
 
-        let (recorded, now) = (
+        let (recorded, current) = (
             fs::read_to_string(self.0.join("fields.txt")).unwrap(),
-            fields(),
+            schema_lines(),
         );
-        let gone: Vec<&str> = recorded
+        let removed: Vec<&str> = recorded
             .lines()
-            .filter(|line| !now.contains(*line))
+            .filter(|line| !current.contains(*line))
             .collect();
         assert!(
-            gone.is_empty(),
-            "older programs and clients use these: {gone:#?}"
+            removed.is_empty(),
+            "older programs and clients use these: {removed:#?}"
         );
     }
 }
@@ -139,13 +142,13 @@ fn replay(machine: &dyn Machine, log: &[Bytes]) -> (MemoryStore, Vec<Bytes>) {
         let mut txn = Txn::new(&store, HOME);
         let applied = machine.apply(&mut txn, &Batch::decode(batch.clone()).unwrap());
         store.write(Writes(txn.into_ops())).unwrap();
-        outcomes.extend(applied.unwrap().outcomes.iter().map(encoded));
+        outcomes.extend(applied.unwrap().outcomes.iter().map(encode));
     }
     (store, outcomes)
 }
 
 /// Everything that must stay the same, by the name of its file.
-fn computed(log: &[Bytes]) -> [(&'static str, Vec<Bytes>); 6] {
+fn compute_outputs(log: &[Bytes]) -> [(&'static str, Vec<Bytes>); 6] {
     let rows = |store: MemoryStore| {
         let rows = store
             .scan(Column::State, home_range(HOME))
@@ -161,16 +164,16 @@ fn computed(log: &[Bytes]) -> [(&'static str, Vec<Bytes>); 6] {
         ("meta-outcomes", meta_outcomes),
         ("meta-rows", rows(meta)),
         ("raft", raft.map(Bytes::from).collect()),
-        ("frames", frames()),
+        ("frames", sample_frames()),
     ]
 }
 
-fn encoded(message: &impl Message) -> Bytes {
+fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
 /// A message on its way: from its sender, to its leader, and to its recipient.
-fn frames() -> Vec<Bytes> {
+fn sample_frames() -> Vec<Bytes> {
     let send = v1::client_frame::Frame::Send(v1::Send {
         id: "m1".to_owned(),
         to: "bob".to_owned(),
@@ -200,20 +203,20 @@ fn frames() -> Vec<Bytes> {
         ..v1::Entries::default()
     });
     vec![
-        encoded(&v1::ClientFrame { frame: Some(send) }),
-        encoded(&peer::Frame {
+        encode(&v1::ClientFrame { frame: Some(send) }),
+        encode(&peer::Frame {
             messages: vec![peer::Message {
                 message: Some(call),
             }],
         }),
-        encoded(&v1::ServerFrame {
+        encode(&v1::ServerFrame {
             frame: Some(entries),
         }),
     ]
 }
 
 /// A line for each field, value and call of all `.proto` files. New ones may come, but none may change or go.
-fn fields() -> BTreeSet<String> {
+fn schema_lines() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
     for file in FileDescriptorSet::decode(roost_proto::DESCRIPTORS)
         .unwrap()
@@ -265,13 +268,13 @@ fn describe(
         }
         describe(&scope, &message.nested_type, &message.enum_type, lines);
     }
-    for (list, value) in enums
+    for (enum_type, value) in enums
         .iter()
         .flat_map(|it| it.value.iter().map(move |value| (it, value)))
     {
         lines.insert(format!(
             "{scope}.{}.{} = {}",
-            list.name(),
+            enum_type.name(),
             value.name(),
             value.number()
         ));
@@ -279,10 +282,10 @@ fn describe(
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_recorded_logs_give_the_same_bytes() {
+async fn golden_logs_produce_identical_bytes() {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let of = |level| Recording(directory.join(format!("level-{level}")));
-    let newest = of(FEATURE_LEVEL);
+    let golden_dir = |level| GoldenDir(directory.join(format!("level-{level}")));
+    let newest = golden_dir(FEATURE_LEVEL);
     if !newest.0.exists() {
         newest.record().await;
         panic!(
@@ -290,7 +293,7 @@ async fn the_recorded_logs_give_the_same_bytes() {
             newest.0.display()
         );
     }
-    (FEATURE_LEVEL_MIN..=FEATURE_LEVEL).for_each(|level| of(level).check());
+    (FEATURE_LEVEL_MIN..=FEATURE_LEVEL).for_each(|level| golden_dir(level).check());
 
     let batches = newest
         .read("log")

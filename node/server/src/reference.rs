@@ -14,7 +14,7 @@ use toml::{Table, Value};
 
 /// Goal: the reference says what the code says. Method: write it anew, and fail if that changes it.
 #[test]
-fn the_reference_is_up_to_date() {
+fn reference_is_up_to_date() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let runs = matrix::read(&root.join("chaos-tests/matrix.jsonl")).expect("a file of runs");
     let text = format!(
@@ -66,10 +66,10 @@ majority did not answer. *Recovery* is the time until the cluster was whole agai
 {matrix}",
         settings = settings(),
         metrics = metrics(),
-        bounds = bounds(&root.join("node")),
+        bounds = limits(&root.join("node")),
         suites = suites(&root.join("chaos-tests/tests")),
         scenarios = scenarios(),
-        matrix = matrix::table(&runs),
+        matrix = matrix::format_table(&runs),
     );
     let file = root.join("docs/REFERENCE.md");
     if fs::read_to_string(&file).unwrap_or_default() != text {
@@ -103,16 +103,16 @@ fn settings() -> String {
     let tables = defaults.values().filter(|value| value.is_table()).count();
     assert_eq!(sections.len(), tables + 1, "a section is missing above");
     let mut text = String::new();
-    for (section, (about, settings)) in sections {
+    for (section, (description, settings)) in sections {
         let (title, prefix, defaults) = match defaults.get(section) {
             Some(Value::Table(table)) => (format!("`[{section}]`"), format!("{section}."), table),
             _ => ("Top level".to_owned(), String::new(), &defaults),
         };
         text += &format!(
-            "### {title}\n\n{about}\n\n| setting | default | range | what |\n|---|---|---|---|\n"
+            "### {title}\n\n{description}\n\n| setting | default | range | what |\n|---|---|---|---|\n"
         );
         for setting in settings {
-            text += &row(&prefix, &setting, &defaults[setting.field]);
+            text += &setting_row(&prefix, &setting, &defaults[setting.field]);
         }
         text += "\n";
     }
@@ -120,19 +120,24 @@ fn settings() -> String {
 }
 
 /// The row of a setting, or nothing for a section.
-fn row(prefix: &str, setting: &Documentation, default: &Value) -> String {
+fn setting_row(prefix: &str, setting: &Documentation, default: &Value) -> String {
     let Documentation { field, range, text } = setting;
     let default = match default {
         Value::Table(_) => return String::new(),
         _ if *field == "sessions_max" => "as many as fit, at most 100000".to_owned(),
         _ if *field == "name" => "the host's name".to_owned(),
-        Value::Integer(number) => readable(field, &number.to_string()),
+        Value::Integer(number) => format_number(field, &number.to_string()),
         other => format!("`{other}`"),
     };
     let range = range.as_ref().map_or_else(String::new, |(min, max)| {
-        format!("{} to {}", readable(field, min), readable(field, max))
+        format!(
+            "{} to {}",
+            format_number(field, min),
+            format_number(field, max)
+        )
     });
-    let is_reloaded = roost_base::config::RELOADED.contains(&&*format!("{prefix}{field}"));
+    let is_reloaded =
+        roost_base::config::RELOADABLE_SETTINGS.contains(&&*format!("{prefix}{field}"));
     let reload = if is_reloaded {
         " Changes with SIGHUP."
     } else {
@@ -142,7 +147,7 @@ fn row(prefix: &str, setting: &Documentation, default: &Value) -> String {
 }
 
 /// A number, with the largest unit that divides it: `65536 (64 KiB)`.
-fn readable(field: &str, number: &str) -> String {
+fn format_number(field: &str, number: &str) -> String {
     const TIMES: [(u64, &str); 4] = [
         (86_400_000, "d"),
         (3_600_000, "h"),
@@ -178,8 +183,8 @@ fn metrics() -> String {
 }
 
 /// The constants of the node that bound something, with the comments above them.
-fn bounds(source: &Path) -> String {
-    const LEFT_OUT: [&str; 7] = [
+fn limits(source: &Path) -> String {
+    const EXCLUDED: [&str; 7] = [
         "build",
         "cli",
         "command_generator",
@@ -190,7 +195,7 @@ fn bounds(source: &Path) -> String {
     ];
     let mut rows = String::new();
     for (file, text) in sources(source) {
-        if file.split('/').any(|part| LEFT_OUT.contains(&part)) {
+        if file.split('/').any(|part| EXCLUDED.contains(&part)) {
             continue;
         }
         let module = file
@@ -198,24 +203,25 @@ fn bounds(source: &Path) -> String {
             .replace("/src", "")
             .replace('/', "::");
         let text = text.split("#[cfg(test)]\nmod ").next().unwrap_or_default();
-        for (at, word) in text.match_indices("const ") {
-            let lines = text[..at].lines().rev().map(str::trim);
+        for (offset, keyword) in text.match_indices("const ") {
+            let lines = text[..offset].lines().rev().map(str::trim);
             let lines = lines.skip_while(|line| line.starts_with("pub"));
-            let mut about: Vec<&str> = lines.map_while(|line| line.strip_prefix("///")).collect();
-            about.reverse();
-            let declared = text[at + word.len()..]
+            let mut description: Vec<&str> =
+                lines.map_while(|line| line.strip_prefix("///")).collect();
+            description.reverse();
+            let declaration = text[offset + keyword.len()..]
                 .split(';')
                 .next()
                 .unwrap_or_default();
-            let Some((name, value)) = declared.split_once(" = ") else {
+            let Some((name, value)) = declaration.split_once(" = ") else {
                 continue;
             };
             let name = name.split(':').next().unwrap_or_default();
-            let is_bound = name.ends_with("_MAX") || value.contains("Quota::");
-            if is_bound && !about.is_empty() && !name.contains(' ') {
+            let is_limit = name.ends_with("_MAX") || value.contains("Quota::");
+            if is_limit && !description.is_empty() && !name.contains(' ') {
                 let value = value.split_whitespace().collect::<Vec<_>>().join(" ");
-                let about = about.concat().replace("[`", "`").replace("`]", "`");
-                rows += &format!("| `{module}::{name}` | `{value}` |{about} |\n");
+                let description = description.concat().replace("[`", "`").replace("`]", "`");
+                rows += &format!("| `{module}::{name}` | `{value}` |{description} |\n");
             }
         }
     }
@@ -229,15 +235,15 @@ fn suites(tests: &Path) -> String {
         .filter(|(_, text)| text.contains("#[tokio::test"));
     let rows = with_tests.map(|(name, text)| {
         let lines = text.lines().map_while(|line| line.strip_prefix("//!"));
-        let about: String = lines.take_while(|line| !line.is_empty()).collect();
-        format!("| `{name}` |{about} |\n")
+        let description: String = lines.take_while(|line| !line.is_empty()).collect();
+        format!("| `{name}` |{description} |\n")
     });
     rows.collect()
 }
 
 fn scenarios() -> String {
     let rows = scenario::list().into_iter();
-    rows.map(|(name, about)| format!("| `{name}` | {about} |\n"))
+    rows.map(|(name, description)| format!("| `{name}` | {description} |\n"))
         .collect()
 }
 
@@ -250,7 +256,7 @@ fn sources(directory: &Path) -> BTreeMap<String, String> {
             let path = entry.expect("the checkout can be read").path();
             if path.is_dir() {
                 directories.push(path);
-            } else if path.extension().is_some_and(|end| end == "rs") {
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
                 let name = path.strip_prefix(directory).expect("it was found there");
                 let text = fs::read_to_string(&path).expect("the checkout can be read");
                 sources.insert(name.with_extension("").display().to_string(), text);

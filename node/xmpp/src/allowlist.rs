@@ -7,7 +7,7 @@ use crate::xml::Element;
 use crate::{ns, xml};
 
 /// In messages.
-const IN_MESSAGES: [&str; 34] = [
+const MESSAGE_NAMESPACES: [&str; 34] = [
     // Links and files (XEP-0066, 0231, 0264, 0446, 0447, 0449).
     ns::OUT_OF_BAND,
     ns::FILE_SHARING,
@@ -42,7 +42,7 @@ const IN_MESSAGES: [&str; 34] = [
     "urn:xmpp:omemo:2",
     "urn:xmpp:openpgp:0",
     // Calls (XEP-0167, 0353, 0482).
-    ns::CALLS,
+    ns::JINGLE_MESSAGE,
     JINGLE,
     "http://gultsch.de/xmpp/drafts/omemo/dlts-srtp-verification",
     "urn:xmpp:call-invites:0",
@@ -51,7 +51,7 @@ const IN_MESSAGES: [&str; 34] = [
 ];
 
 /// In presences: what a client can do, and since when it is idle (XEP-0027, 0115, 0172, 0319, 0390).
-const IN_PRESENCES: [&str; 6] = [
+const PRESENCE_NAMESPACES: [&str; 6] = [
     ns::CAPABILITIES,
     ns::HASHES,
     SIGNED,
@@ -61,11 +61,11 @@ const IN_PRESENCES: [&str; 6] = [
 ];
 
 /// What one client may ask another: calls and files, and what it is (XEP-0012, 0030, 0047, 0065, 0092, 0166, 0199, 0202, 0231).
-const IN_QUERIES: [&str; 10] = [
+const IQ_NAMESPACES: [&str; 10] = [
     JINGLE,
     ns::DISCO_INFO,
     ns::DISCO_ITEMS,
-    ns::LAST_SEEN,
+    ns::LAST_ACTIVITY,
     ns::PING,
     "http://jabber.org/protocol/bytestreams",
     "http://jabber.org/protocol/ibb",
@@ -78,49 +78,49 @@ const JINGLE: &str = "urn:xmpp:jingle:1";
 const SIGNED: &str = "jabber:x:signed";
 
 /// Whether an element is passed on in messages, with those within it that are.
-pub(crate) fn in_message(element: &Element) -> bool {
+pub(crate) fn is_allowed_in_message(element: &Element) -> bool {
     match element.namespace() {
         ns::CLIENT => ["body", "subject", "thread"].contains(&element.name()),
-        namespace => IN_MESSAGES.contains(&namespace),
+        namespace => MESSAGE_NAMESPACES.contains(&namespace),
     }
 }
 
 /// The same for messages in rooms, where a subject without a text would be the room's new subject (XEP-0045, section 8.1).
-pub(crate) fn in_room(element: &Element) -> bool {
-    in_message(element) && !element.is(ns::CLIENT, "subject")
+pub(crate) fn is_allowed_in_room(element: &Element) -> bool {
+    is_allowed_in_message(element) && !element.is(ns::CLIENT, "subject")
 }
 
 /// The same for presences.
-pub(crate) fn in_presence(element: &Element) -> bool {
-    IN_PRESENCES.contains(&element.namespace())
+pub(crate) fn is_allowed_in_presence(element: &Element) -> bool {
+    PRESENCE_NAMESPACES.contains(&element.namespace())
 }
 
 /// Whether one client may ask another this, or answer with it.
-pub(crate) fn in_query(element: &Element) -> bool {
-    element.is(ns::CLIENT, "error") || IN_QUERIES.contains(&element.namespace())
+pub(crate) fn is_allowed_in_iq(element: &Element) -> bool {
+    element.is(ns::CLIENT, "error") || IQ_NAMESPACES.contains(&element.namespace())
 }
 
 /// Those of these elements that are passed on, in an element that only holds them together. Empty if there are none.
 pub(crate) fn pack<'e>(
     elements: impl Iterator<Item = &'e Element>,
-    is_harmless: fn(&Element) -> bool,
+    is_allowed: fn(&Element) -> bool,
 ) -> String {
-    let mut all = Element::new(ns::CLIENT, "payload").holding_all(elements.cloned());
-    all.keep(is_harmless);
-    let first = all.children().next();
-    first.map(|_| all.to_xml()).unwrap_or_default()
+    let mut wrapper = Element::new(ns::CLIENT, "payload").with_children(elements.cloned());
+    wrapper.retain(is_allowed);
+    let first = wrapper.children().next();
+    first.map(|_| wrapper.to_xml()).unwrap_or_default()
 }
 
 /// The elements of a payload. Its sender has vouched for nothing: he may have used a native client.
 pub(crate) fn unpack(
     payload: &str,
-    is_harmless: fn(&Element) -> bool,
+    is_allowed: fn(&Element) -> bool,
     bytes_max: usize,
 ) -> Vec<Element> {
     let Ok(mut payload) = xml::parse(payload, bytes_max) else {
         return Vec::new();
     };
-    payload.keep(is_harmless);
+    payload.retain(is_allowed);
     payload.children().cloned().collect()
 }
 
@@ -128,9 +128,9 @@ pub(crate) fn unpack(
 mod tests {
     use super::*;
 
-    fn passed(content: &str) -> String {
+    fn filtered(content: &str) -> String {
         let payload = format!("<payload xmlns='jabber:client'>{content}</payload>");
-        let elements = unpack(&payload, in_message, 10_000);
+        let elements = unpack(&payload, is_allowed_in_message, 10_000);
         let mut text = String::new();
         for element in elements {
             element.write(ns::CLIENT, &mut text);
@@ -141,12 +141,12 @@ mod tests {
     /// Goal: no member of a group can speak for its room, and no user for a server. Method: elements by which they speak, alone and within
     /// others, and one that nobody knows.
     #[test]
-    fn only_known_elements_pass() {
+    fn only_allowlisted_elements_pass() {
         let retract = "<retract xmlns='urn:xmpp:message-retract:1' id='1.2'/>";
-        assert_eq!(passed(retract), retract);
+        assert_eq!(filtered(retract), retract);
         let moderated = "<moderated xmlns='urn:xmpp:message-moderate:1'/>";
-        let within = retract.replace("/>", &format!(">{moderated}</retract>"));
-        assert_eq!(passed(&within), retract);
+        let nested = retract.replace("/>", &format!(">{moderated}</retract>"));
+        assert_eq!(filtered(&nested), retract);
         for forged in [
             moderated,
             "<sent xmlns='urn:xmpp:carbons:2'/>",
@@ -159,7 +159,7 @@ mod tests {
             "<error type='cancel'/>",
             "<future xmlns='urn:xmpp:future:0'/>",
         ] {
-            assert_eq!(passed(forged), "", "{forged}");
+            assert_eq!(filtered(forged), "", "{forged}");
         }
     }
 }

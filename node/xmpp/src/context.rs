@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use roost_base::types::{GROUP, UserId};
+use roost_base::types::{GROUP_PREFIX, UserId};
 use roost_messaging::accounts::Accounts;
-use roost_messaging::service_handle::Gate;
+use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::v1::{Code, Error};
 use uuid::Uuid;
 
@@ -13,18 +13,18 @@ use crate::xml::Element;
 
 /// The XMPP service of one node.
 pub(crate) struct Xmpp {
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) services: Arc<ServiceHandle>,
 }
 
 /// The condition of an error and its text.
 pub(crate) type Failure = (&'static str, String);
 
 /// The domain of the groups begins like this, before that of the users.
-const GROUPS: &str = "groups.";
+const MUC_DOMAIN_PREFIX: &str = "groups.";
 
 /// An address in the form in which addresses are compared: letters of the user and the domain have no case, and the domain no dot at its
 /// end (RFC 7622, sections 3.2 and 3.3). The resource stays as it is.
-pub(crate) fn normal(address: &str) -> String {
+pub(crate) fn normalize_jid(address: &str) -> String {
     let end = address.find('/').unwrap_or(address.len());
     let (bare, resource) = address.split_at(end);
     bare.trim_end_matches('.').to_lowercase() + resource
@@ -33,31 +33,31 @@ pub(crate) fn normal(address: &str) -> String {
 impl Xmpp {
     /// The domain of all addresses.
     pub(crate) fn domain(&self) -> &str {
-        &self.gate.context.config.xmpp.domain
+        &self.services.context.config.xmpp.domain
     }
 
     /// Bytes of the largest stanza: twice the largest message, because markup and escapes take room.
     pub(crate) fn stanza_bytes_max(&self) -> usize {
         const OVERHEAD_BYTES: usize = 16 * 1024;
-        let body = self.gate.context.config.queue.body_bytes_max as usize;
+        let body = self.services.context.config.queue.body_bytes_max as usize;
         2 * body + OVERHEAD_BYTES
     }
 
     /// The address of a user or a group.
     pub(crate) fn address(&self, user: &str) -> String {
-        match user.strip_prefix(GROUP) {
-            Some(name) => format!("{name}@{}", self.rooms()),
+        match user.strip_prefix(GROUP_PREFIX) {
+            Some(name) => format!("{name}@{}", self.muc_domain()),
             None => format!("{user}@{}", self.domain()),
         }
     }
 
     /// The domain of the groups.
-    pub(crate) fn rooms(&self) -> String {
-        format!("{GROUPS}{}", self.domain())
+    pub(crate) fn muc_domain(&self) -> String {
+        format!("{MUC_DOMAIN_PREFIX}{}", self.domain())
     }
 
     /// Returns the domain of the upload service.
-    pub(crate) fn uploads(&self) -> String {
+    pub(crate) fn upload_domain(&self) -> String {
         format!("upload.{}", self.domain())
     }
 
@@ -72,15 +72,17 @@ impl Xmpp {
     }
 
     /// The user or group with this address, or the condition of the error for the client (RFC 6120, section 8.3.3).
-    pub(crate) fn user(&self, address: &str) -> Result<UserId, &'static str> {
-        let address = normal(address);
+    pub(crate) fn parse_jid(&self, address: &str) -> Result<UserId, &'static str> {
+        let address = normalize_jid(address);
         let bare = address.split_once('/').map_or(&*address, |(bare, _)| bare);
         match bare.split_once('@') {
             Some((user, domain)) if domain == self.domain() && !UserId::is_group(user) => {
                 UserId::parse(user).map_err(|_| "item-not-found")
             }
-            Some((name, domain)) if domain.strip_prefix(GROUPS) == Some(self.domain()) => {
-                UserId::parse(&format!("{GROUP}{name}")).map_err(|_| "item-not-found")
+            Some((name, domain))
+                if domain.strip_prefix(MUC_DOMAIN_PREFIX) == Some(self.domain()) =>
+            {
+                UserId::parse(&format!("{GROUP_PREFIX}{name}")).map_err(|_| "item-not-found")
             }
             None if bare == self.domain() => Err("service-unavailable"),
             _ => Err("remote-server-not-found"),
@@ -88,7 +90,7 @@ impl Xmpp {
     }
 
     /// The server's header of a stream.
-    pub(crate) fn header(&self) -> Element {
+    pub(crate) fn stream_header(&self) -> Element {
         Element::new(ns::STREAMS, "stream")
             .with("from", self.domain())
             .with("id", Uuid::new_v4().to_string())
@@ -96,18 +98,18 @@ impl Xmpp {
     }
 }
 
-pub(crate) fn user(xmpp: &Xmpp, address: &str) -> Result<UserId, Failure> {
-    let user = xmpp.user(address);
+pub(crate) fn resolve_user(xmpp: &Xmpp, address: &str) -> Result<UserId, Failure> {
+    let user = xmpp.parse_jid(address);
     user.map_err(|condition| (condition, address.to_owned()))
 }
 
 pub(crate) fn accounts(xmpp: &Xmpp) -> Result<&Accounts, Failure> {
-    let why = "the node waits for its cluster";
-    let early = |_| ("internal-server-error", why.to_owned());
-    Ok(&xmpp.gate.sessions().map_err(early)?.accounts)
+    let reason = "the node waits for its cluster";
+    let not_ready = |_| ("internal-server-error", reason.to_owned());
+    Ok(&xmpp.services.sessions().map_err(not_ready)?.accounts)
 }
 
-pub(crate) fn failure(error: Error) -> Failure {
+pub(crate) fn to_failure(error: Error) -> Failure {
     let condition = match error.code() {
         Code::NotFound => "item-not-found",
         Code::Invalid => "bad-request",
@@ -123,7 +125,7 @@ pub(crate) fn nickname(user: &str) -> &str {
 }
 
 /// The member with this nickname.
-pub(crate) fn member(nickname: &str) -> Option<UserId> {
+pub(crate) fn member_from_nickname(nickname: &str) -> Option<UserId> {
     let phone = UserId::parse(&format!("+{nickname}"));
     phone.or_else(|_| UserId::parse(nickname)).ok()
 }
@@ -133,8 +135,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_case_of_an_address_means_nothing() {
-        for (written, address) in [
+    fn addresses_are_case_insensitive() {
+        for (input, address) in [
             ("Ann@Localhost", "ann@localhost"),
             (
                 "+4915100000001@LOCALHOST./Phone",
@@ -142,7 +144,7 @@ mod tests {
             ),
             ("Localhost", "localhost"),
         ] {
-            assert_eq!(normal(written), address);
+            assert_eq!(normalize_jid(input), address);
         }
     }
 }

@@ -11,7 +11,7 @@ pub(crate) fn form<'a>(
     let fields = fields.into_iter().map(|(name, value)| {
         let field = Element::new(ns::FORMS, "field")
             .with("var", name)
-            .holding(Element::new(ns::FORMS, "value").saying(value));
+            .with_child(Element::new(ns::FORMS, "value").with_text(value));
         // Clients ignore a form whose type is not hidden (XEP-0068, section 4.3).
         match name {
             "FORM_TYPE" => field.with("type", "hidden"),
@@ -20,7 +20,7 @@ pub(crate) fn form<'a>(
     });
     Element::new(ns::FORMS, "x")
         .with("type", kind)
-        .holding_all(fields)
+        .with_children(fields)
 }
 
 /// The fields of a form, each with its first value.

@@ -3,8 +3,8 @@
 use bytes::BytesMut;
 use roost_proto::v1::{Envelope, Reference};
 
-use crate::iq::Asks;
-use crate::messages::Said;
+use crate::iq::IqTarget;
+use crate::messages::ParsedMessage;
 use crate::xml::{Item, Reader};
 use crate::{iq, messages, xml};
 
@@ -15,28 +15,36 @@ const BYTES_MAX: usize = 4096;
 /// # Panics
 /// When a message cannot be read by the other client.
 pub fn xmpp_stream(input: &[u8]) {
-    let (mut reader, mut input) = (Reader::of_stream(BYTES_MAX), BytesMut::from(input));
+    let (mut reader, mut input) = (Reader::for_stream(BYTES_MAX), BytesMut::from(input));
     while let Ok(Some(item)) = reader.next(&mut input) {
         let Item::Element(element) = item else {
             continue;
         };
-        let again = xml::parse(&element.to_xml(), usize::MAX);
-        assert_eq!(again.as_ref(), Ok(&element), "an element changes");
-        if let Some(question) = element.children().next().filter(|_| element.name() == "iq") {
-            for whom in [Asks::Account, Asks::Other("c@d"), Asks::Room("e@f")] {
-                iq::read(question, "set", whom, "a@b");
-                iq::read(question, "get", whom, "a@b");
+        let reparsed = xml::parse(&element.to_xml(), usize::MAX);
+        assert_eq!(reparsed.as_ref(), Ok(&element), "an element changes");
+        if let Some(request) = element.children().next().filter(|_| element.name() == "iq") {
+            for target in [
+                IqTarget::Account,
+                IqTarget::Other("c@d"),
+                IqTarget::Room("e@f"),
+            ] {
+                iq::parse(request, "set", target, "a@b");
+                iq::parse(request, "get", target, "a@b");
             }
         }
-        if let Said::Message(message) = messages::read(&element, Some(Reference::default())) {
+        if let ParsedMessage::Message(message) =
+            messages::parse(&element, Some(Reference::default()))
+        {
             let envelope = Envelope {
                 id: message.id,
                 kind: message.kind.into(),
                 body: message.body.into(),
                 ..Envelope::default()
             };
-            let came = messages::message(&envelope, "a@b", "c@d/e", BYTES_MAX);
-            let text = came.map(|came| came.to_xml()).unwrap_or_default();
+            let delivered = messages::from_envelope(&envelope, "a@b", "c@d/e", BYTES_MAX);
+            let text = delivered
+                .map(|delivered| delivered.to_xml())
+                .unwrap_or_default();
             assert!(xml::parse(&text, usize::MAX).is_ok(), "{text}");
         }
     }

@@ -15,23 +15,23 @@ use roost_proto::v1::{Cursor, Envelope};
 use tokio::time::Instant;
 
 /// So long messages wait for a client that has not entered their room.
-const ENTER_WITHIN: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// So long a message waits for those before it. Some never come, for instance because the user's queue was full.
-const ORDER_WITHIN: Duration = Duration::from_secs(2);
+const REORDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a client sees a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Room {
+pub(crate) enum RoomState {
     /// It has entered the room.
-    Entered,
+    Joined,
     /// It has not, although there are messages. It gets them as messages of single people.
-    Unknown,
+    NotJoined,
 }
 
 /// A message whose turn has come.
 #[derive(Debug)]
-pub(crate) enum Due {
+pub(crate) enum GroupMessage {
     /// An entry of the queue.
     Entry(Box<Incoming>),
     /// A message that the client has sent.
@@ -39,122 +39,130 @@ pub(crate) enum Due {
 }
 
 #[derive(Debug, Default)]
-struct Order {
-    room: Option<Room>,
+struct GroupState {
+    room: Option<RoomState>,
     /// Everything up to this place has come, as far as it comes at all.
-    newest: u64,
+    newest_seq: u64,
     /// Messages of the client whose places are not known yet.
-    unanswered: usize,
+    pending_sends: usize,
 }
 
 /// The groups that a client has entered or got messages from.
 #[derive(Debug, Default)]
-pub(crate) struct Groups {
-    groups: BTreeMap<String, Order>,
+pub(crate) struct GroupSequencer {
+    groups: BTreeMap<String, GroupState>,
     /// By group and place, each with the end of its time.
-    waiting: BTreeMap<(String, u64), (Instant, Due)>,
+    held: BTreeMap<(String, u64), (Instant, GroupMessage)>,
 }
 
-impl Groups {
-    pub(crate) fn room(&self, group: &str) -> Option<Room> {
+impl GroupSequencer {
+    pub(crate) fn room(&self, group: &str) -> Option<RoomState> {
         self.groups.get(group)?.room
     }
 
-    fn of(&mut self, group: &str) -> &mut Order {
+    fn state_mut(&mut self, group: &str) -> &mut GroupState {
         self.groups.entry(group.to_owned()).or_default()
     }
 
     /// The client has entered the group's room, when `newest` was the last place of the group.
-    pub(crate) fn enter(&mut self, group: &str, newest: u64) {
-        let known = self.of(group);
-        known.room = Some(Room::Entered);
-        known.newest = known.newest.max(newest);
+    pub(crate) fn join(&mut self, group: &str, newest_seq: u64) {
+        let state = self.state_mut(group);
+        state.room = Some(RoomState::Joined);
+        state.newest_seq = state.newest_seq.max(newest_seq);
     }
 
     /// The client has left the room, or the user the group.
     pub(crate) fn leave(&mut self, group: &str) {
-        self.of(group).room = None;
+        self.state_mut(group).room = None;
     }
 
     /// The client sends a message to the group.
-    pub(crate) fn send(&mut self, group: &str) {
-        self.of(group).unanswered += 1;
+    pub(crate) fn record_send(&mut self, group: &str) {
+        self.state_mut(group).pending_sends += 1;
     }
 
     /// The group has accepted a message of the client, or rejected it.
-    pub(crate) fn answer(&mut self, group: &str, accepted: Option<Envelope>, now: Instant) {
-        let known = self.of(group);
-        known.unanswered = known.unanswered.saturating_sub(1);
-        if let Some(own) = accepted.filter(|_| known.room == Some(Room::Entered)) {
-            let place = own.message_ref.unwrap_or_default().seq;
-            let until = now + ORDER_WITHIN;
-            let due = Due::Own(Box::new(own));
-            self.waiting.insert((group.to_owned(), place), (until, due));
+    pub(crate) fn record_response(
+        &mut self,
+        group: &str,
+        accepted: Option<Envelope>,
+        now: Instant,
+    ) {
+        let state = self.state_mut(group);
+        state.pending_sends = state.pending_sends.saturating_sub(1);
+        if let Some(own) = accepted.filter(|_| state.room == Some(RoomState::Joined)) {
+            let seq = own.message_ref.unwrap_or_default().seq;
+            let deadline = now + REORDER_TIMEOUT;
+            let message = GroupMessage::Own(Box::new(own));
+            self.held
+                .insert((group.to_owned(), seq), (deadline, message));
         }
     }
 
     /// Takes an entry of the queue. Returns it if it need not wait.
-    pub(crate) fn take(&mut self, incoming: Incoming, now: Instant) -> Option<Incoming> {
-        let Some((group, place)) = place(&incoming) else {
+    pub(crate) fn push(&mut self, incoming: Incoming, now: Instant) -> Option<Incoming> {
+        let Some((group, position)) = group_ref(&incoming) else {
             return Some(incoming);
         };
-        let (group, place) = (group.to_owned(), place.seq);
-        let known = self.of(&group);
-        known.newest = known.newest.max(place);
+        let (group, position) = (group.to_owned(), position.seq);
+        let state = self.state_mut(&group);
+        state.newest_seq = state.newest_seq.max(position);
         if matches!(incoming, Incoming::Notice(_)) {
             // It may tell the client that there is such a room.
             return Some(incoming);
         }
-        let until = match known.room {
-            Some(_) => now + ORDER_WITHIN,
-            None => now + ENTER_WITHIN,
+        let deadline = match state.room {
+            Some(_) => now + REORDER_TIMEOUT,
+            None => now + JOIN_TIMEOUT,
         };
-        let due = Due::Entry(Box::new(incoming));
-        self.waiting.insert((group, place), (until, due));
+        let message = GroupMessage::Entry(Box::new(incoming));
+        self.held.insert((group, position), (deadline, message));
         None
     }
 
     /// The next message whose turn has come. `is_behind`: the queue had entries at the begin of the stream that have not come yet.
-    pub(crate) fn next(&mut self, now: Instant, is_behind: bool) -> Option<Due> {
-        let (mut before, mut key) = (None, None);
-        for ((group, place), (until, due)) in &self.waiting {
+    pub(crate) fn pop_ready(&mut self, now: Instant, is_behind: bool) -> Option<GroupMessage> {
+        let (mut previous_group, mut key) = (None, None);
+        for ((group, seq), (deadline, message)) in &self.held {
             // Of each group only the first one can have its turn.
-            let is_first = before.replace(group) != Some(group);
-            let known = self.groups.get(group);
-            let is_turn = known.is_none_or(|known| known.is_turn(*place, due, is_behind));
-            if is_first && (is_turn || *until <= now) {
-                key = Some((group.clone(), *place));
+            let is_first = previous_group.replace(group) != Some(group);
+            let state = self.groups.get(group);
+            let is_ready = state.is_none_or(|state| state.is_ready(*seq, message, is_behind));
+            if is_first && (is_ready || *deadline <= now) {
+                key = Some((group.clone(), *seq));
                 break;
             }
         }
         let key = key?;
-        let (_, due) = self.waiting.remove(&key)?;
-        let known = self.of(&key.0);
-        known.room.get_or_insert(Room::Unknown);
-        known.newest = known.newest.max(key.1);
-        Some(due)
+        let (_, message) = self.held.remove(&key)?;
+        let state = self.state_mut(&key.0);
+        state.room.get_or_insert(RoomState::NotJoined);
+        state.newest_seq = state.newest_seq.max(key.1);
+        Some(message)
     }
 
     /// When the time of the next waiting message is over.
-    pub(crate) fn until(&self) -> Option<Instant> {
-        self.waiting.values().map(|(until, _)| *until).min()
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.held.values().map(|(deadline, _)| *deadline).min()
     }
 }
 
-impl Order {
+impl GroupState {
     /// Whether it is the turn of the group's first waiting message. Entries of the queue come in the order of the group.
-    fn is_turn(&self, place: u64, due: &Due, is_behind: bool) -> bool {
-        match (self.room, due) {
+    fn is_ready(&self, seq: u64, message: &GroupMessage, is_behind: bool) -> bool {
+        match (self.room, message) {
             (None, _) => false,
-            (Some(Room::Unknown), _) => true,
-            (Some(Room::Entered), Due::Entry(_)) => self.unanswered == 0,
-            (Some(Room::Entered), Due::Own(_)) => place <= self.newest + 1 && !is_behind,
+            (Some(RoomState::NotJoined), _) => true,
+            (Some(RoomState::Joined), GroupMessage::Entry(_)) => self.pending_sends == 0,
+            (Some(RoomState::Joined), GroupMessage::Own(_)) => {
+                seq <= self.newest_seq + 1 && !is_behind
+            }
         }
     }
 }
 
 /// The group that an entry comes from, and the entry's place there.
-fn place(incoming: &Incoming) -> Option<(&str, Cursor)> {
+fn group_ref(incoming: &Incoming) -> Option<(&str, Cursor)> {
     let (group, envelope) = match incoming {
         Incoming::Delivery(entry) | Incoming::Notice(entry) => {
             (&entry.envelope.group, &entry.envelope)
@@ -162,8 +170,8 @@ fn place(incoming: &Incoming) -> Option<(&str, Cursor)> {
         Incoming::Copy(entry) => (&entry.envelope.to, &entry.envelope),
         Incoming::Skipped { .. } | Incoming::Missing { .. } => return None,
     };
-    let place = (group.as_str(), envelope.message_ref?);
-    UserId::is_group(group).then_some(place)
+    let group_and_ref = (group.as_str(), envelope.message_ref?);
+    UserId::is_group(group).then_some(group_and_ref)
 }
 
 #[cfg(test)]
@@ -173,13 +181,13 @@ mod tests {
     use super::*;
 
     fn envelope(group: &str, seq: u64) -> Envelope {
-        let place = Cursor {
+        let message_ref = Cursor {
             incarnation: 1,
             seq,
         };
         Envelope {
             group: group.to_owned(),
-            message_ref: Some(place),
+            message_ref: Some(message_ref),
             ..Envelope::default()
         }
     }
@@ -193,68 +201,74 @@ mod tests {
     }
 
     /// The places of the messages whose turn has come, with a minus for own ones.
-    fn due(groups: &mut Groups, now: Instant) -> String {
-        let next = std::iter::from_fn(|| groups.next(now, false));
-        let places = next.map(|due| match due {
-            Due::Entry(entry) => place(&entry).map_or(0, |(_, place)| place.seq).to_string(),
-            Due::Own(own) => format!("-{}", own.message_ref.unwrap_or_default().seq),
+    fn drain_ready(groups: &mut GroupSequencer, now: Instant) -> String {
+        let next = std::iter::from_fn(|| groups.pop_ready(now, false));
+        let seqs = next.map(|message| match message {
+            GroupMessage::Entry(entry) => group_ref(&entry)
+                .map_or(0, |(_, position)| position.seq)
+                .to_string(),
+            GroupMessage::Own(own) => format!("-{}", own.message_ref.unwrap_or_default().seq),
         });
-        places.collect::<Vec<_>>().join(" ")
+        seqs.collect::<Vec<_>>().join(" ")
     }
 
     /// Goal: a client that enters no rooms gets other messages at once, and those of all groups after one time limit.
     #[test]
-    fn groups_wait_for_their_rooms_beside_each_other() {
-        let (mut groups, now) = (Groups::default(), Instant::now());
+    fn groups_wait_for_join_concurrently() {
+        let (mut groups, now) = (GroupSequencer::default(), Instant::now());
         for group in ["group.a", "group.b", "group.c"] {
-            assert_eq!(groups.take(entry(group, 1), now), None);
-            assert_eq!(groups.take(entry(group, 2), now), None);
+            assert_eq!(groups.push(entry(group, 1), now), None);
+            assert_eq!(groups.push(entry(group, 2), now), None);
         }
-        assert!(groups.take(entry("", 3), now).is_some(), "a friend's");
-        assert_eq!(due(&mut groups, now), "");
-        groups.enter("group.b", 0);
-        assert_eq!(due(&mut groups, now), "1 2");
-        assert_eq!(groups.until(), Some(now + ENTER_WITHIN));
-        assert_eq!(due(&mut groups, now + ENTER_WITHIN), "1 2 1 2");
-        assert_eq!(groups.room("group.a"), Some(Room::Unknown));
-        assert_eq!(groups.take(entry("group.a", 3), now), None);
-        assert_eq!(due(&mut groups, now), "3");
+        assert!(groups.push(entry("", 3), now).is_some(), "a friend's");
+        assert_eq!(drain_ready(&mut groups, now), "");
+        groups.join("group.b", 0);
+        assert_eq!(drain_ready(&mut groups, now), "1 2");
+        assert_eq!(groups.next_deadline(), Some(now + JOIN_TIMEOUT));
+        assert_eq!(drain_ready(&mut groups, now + JOIN_TIMEOUT), "1 2 1 2");
+        assert_eq!(groups.room("group.a"), Some(RoomState::NotJoined));
+        assert_eq!(groups.push(entry("group.a", 3), now), None);
+        assert_eq!(drain_ready(&mut groups, now), "3");
     }
 
     /// Goal: everybody sees the messages of a group in the same order. Method: own messages are answered before earlier ones of others
     /// come, and after later ones.
     #[test]
-    fn own_messages_have_their_places_among_others() {
-        let (mut groups, now) = (Groups::default(), Instant::now());
-        let own = |place| Some(envelope("group.a", place));
-        groups.enter("group.a", 4);
-        groups.send("group.a");
-        groups.answer("group.a", own(5), now);
-        assert_eq!(due(&mut groups, now), "-5");
-        groups.send("group.a");
-        groups.send("group.a");
-        groups.answer("group.a", own(7), now);
-        assert_eq!(due(&mut groups, now), "");
-        groups.take(entry("group.a", 6), now);
-        groups.take(entry("group.a", 9), now);
-        assert_eq!(due(&mut groups, now), "", "an own one may be before them");
-        groups.answer("group.a", own(8), now);
-        assert_eq!(due(&mut groups, now), "6 -7 -8 9");
+    fn own_messages_are_ordered_among_others() {
+        let (mut groups, now) = (GroupSequencer::default(), Instant::now());
+        let own = |seq| Some(envelope("group.a", seq));
+        groups.join("group.a", 4);
+        groups.record_send("group.a");
+        groups.record_response("group.a", own(5), now);
+        assert_eq!(drain_ready(&mut groups, now), "-5");
+        groups.record_send("group.a");
+        groups.record_send("group.a");
+        groups.record_response("group.a", own(7), now);
+        assert_eq!(drain_ready(&mut groups, now), "");
+        groups.push(entry("group.a", 6), now);
+        groups.push(entry("group.a", 9), now);
+        assert_eq!(
+            drain_ready(&mut groups, now),
+            "",
+            "an own one may be before them"
+        );
+        groups.record_response("group.a", own(8), now);
+        assert_eq!(drain_ready(&mut groups, now), "6 -7 -8 9");
     }
 
     /// Goal: a message that never comes holds up nothing for long.
     #[test]
-    fn a_missing_message_is_not_waited_for_long() {
-        let (mut groups, now) = (Groups::default(), Instant::now());
-        groups.enter("group.a", 4);
-        groups.send("group.a");
-        groups.answer("group.a", Some(envelope("group.a", 7)), now);
-        assert_eq!(due(&mut groups, now), "");
-        assert_eq!(due(&mut groups, now + ORDER_WITHIN), "-7");
-        groups.send("group.a");
-        groups.take(entry("group.a", 8), now);
-        assert_eq!(due(&mut groups, now), "");
-        groups.answer("group.a", None, now);
-        assert_eq!(due(&mut groups, now), "8");
+    fn wait_for_missing_message_times_out() {
+        let (mut groups, now) = (GroupSequencer::default(), Instant::now());
+        groups.join("group.a", 4);
+        groups.record_send("group.a");
+        groups.record_response("group.a", Some(envelope("group.a", 7)), now);
+        assert_eq!(drain_ready(&mut groups, now), "");
+        assert_eq!(drain_ready(&mut groups, now + REORDER_TIMEOUT), "-7");
+        groups.record_send("group.a");
+        groups.push(entry("group.a", 8), now);
+        assert_eq!(drain_ready(&mut groups, now), "");
+        groups.record_response("group.a", None, now);
+        assert_eq!(drain_ready(&mut groups, now), "8");
     }
 }

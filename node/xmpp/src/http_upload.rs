@@ -11,61 +11,64 @@ use roost_messaging::accounts::Identity;
 use roost_messaging::media::{NewFile, Purpose};
 use roost_proto::v1::{Envelope, File, Stanza};
 
-use crate::context::{Failure, Xmpp, failure};
+use crate::context::{Failure, Xmpp, to_failure};
 use crate::messages::Outgoing;
 use crate::xml::Element;
 use crate::{allowlist, data_forms, ns};
 
 /// Returns the description of the upload service (XEP-0363, section 3).
-pub(crate) fn service(bytes_max: u64) -> Element {
+pub(crate) fn service_info(bytes_max: u64) -> Element {
     let identity = Element::new(ns::DISCO_INFO, "identity")
         .with("category", "store")
         .with("type", "file");
     let bytes_max = bytes_max.to_string();
     let limits = [("FORM_TYPE", ns::UPLOAD), ("max-file-size", &bytes_max)];
     Element::new(ns::DISCO_INFO, "query")
-        .holding(identity)
-        .holding(Element::new(ns::DISCO_INFO, "feature").with("var", ns::UPLOAD))
-        .holding(data_forms::form("result", limits))
+        .with_child(identity)
+        .with_child(Element::new(ns::DISCO_INFO, "feature").with("var", ns::UPLOAD))
+        .with_child(data_forms::form("result", limits))
 }
 
 /// Names a place for a new file.
-pub(crate) async fn slot(
+pub(crate) async fn create_slot(
     xmpp: &Xmpp,
-    by: &Identity,
+    identity: &Identity,
     request: &Element,
 ) -> Result<Element, Failure> {
-    let media = xmpp.gate.media().ok_or_else(|| {
-        let why = "the node waits for its cluster";
-        ("resource-constraint", why.to_owned())
+    let media = xmpp.services.media().ok_or_else(|| {
+        let reason = "the node waits for its cluster";
+        ("resource-constraint", reason.to_owned())
     })?;
     let field = |name| request.attribute(name).unwrap_or_default();
     let size = field("size").parse().map_err(|_| {
-        let why = "the request needs a size";
-        ("bad-request", why.to_owned())
+        let reason = "the request needs a size";
+        ("bad-request", reason.to_owned())
     })?;
-    let new = NewFile {
+    let new_file = NewFile {
         size,
-        kind: field("content-type").to_owned(),
+        media_type: field("content-type").to_owned(),
         ..NewFile::default()
     };
     // The app may keep no copy, but show the link. So its device has not released the file, as a native one would have.
-    let id = media.begin_for_link(by, new).await.map_err(failure)?;
+    let id = media
+        .begin_link_upload(identity, new_file)
+        .await
+        .map_err(to_failure)?;
     let url = |purpose| {
-        let link = media.link(by.user.as_str(), &id, purpose, field("filename"));
-        format!("{}{link}", xmpp.gate.context.config.web_url())
+        let link = media.link(identity.user.as_str(), &id, purpose, field("filename"));
+        format!("{}{link}", xmpp.services.context.config.web_url())
     };
-    let place = |name, purpose| Element::new(ns::UPLOAD, name).with("url", url(purpose));
+    let url_element = |name, purpose| Element::new(ns::UPLOAD, name).with("url", url(purpose));
     Ok(Element::new(ns::UPLOAD, "slot")
-        .holding(place("put", Purpose::Upload))
-        .holding(place("get", Purpose::Download)))
+        .with_child(url_element("put", Purpose::Upload))
+        .with_child(url_element("get", Purpose::Download)))
 }
 
 /// Adds what native clients need to a message that links to an upload of its sender, and lets the recipient read the file. If that is
 /// not possible, for instance because the file was sent to somebody else before, native clients show the link.
-pub(crate) async fn attach(
+pub(crate) async fn attach_file(
     xmpp: &Xmpp,
-    by: &Identity,
+    identity: &Identity,
     to: &UserId,
     message: &Element,
     outgoing: Outgoing,
@@ -75,7 +78,7 @@ pub(crate) async fn attach(
         return outgoing;
     };
     // Boxed, because most messages need none of its room.
-    let sharing = Box::pin(share(xmpp, by, to, message, link.text()));
+    let sharing = Box::pin(share_upload(xmpp, identity, to, message, link.text()));
     let Some(file) = sharing.await else {
         return outgoing;
     };
@@ -89,25 +92,25 @@ pub(crate) async fn attach(
     }
 }
 
-async fn share(
+async fn share_upload(
     xmpp: &Xmpp,
-    by: &Identity,
+    identity: &Identity,
     to: &UserId,
     message: &Element,
     url: String,
 ) -> Option<File> {
-    let path = url.strip_prefix(&xmpp.gate.context.config.web_url())?;
+    let path = url.strip_prefix(&xmpp.services.context.config.web_url())?;
     let parts: Vec<&str> = path.split('/').collect();
-    let ["", "files", owner, id, until_ms, proof, name] = parts[..] else {
+    let ["", "files", owner, id, expires_ms, signature, name] = parts[..] else {
         return None;
     };
-    if owner != by.user.as_str() {
+    if owner != identity.user.as_str() {
         return None;
     }
-    let media = xmpp.gate.media()?;
-    let link = (owner, id, until_ms.parse().ok()?, proof);
-    let (file, _) = media.follow(Purpose::Download, link).await.ok()?;
-    if !file.row.is_complete || media.share(by, id, to).await.is_err() {
+    let media = xmpp.services.media()?;
+    let link = (owner, id, expires_ms.parse().ok()?, signature);
+    let (file, _) = media.resolve_link(Purpose::Download, link).await.ok()?;
+    if !file.row.is_complete || media.share(identity, id, to).await.is_err() {
         return None;
     }
     let text = message.child(ns::CLIENT, "body").map(Element::text);
@@ -123,17 +126,17 @@ async fn share(
 }
 
 /// A message with a file as XMPP clients know it: a link, which they show as a picture. `None` for other messages.
-pub(crate) fn linked(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
+pub(crate) fn as_link_message(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
     if envelope.kind() != Kind::File || envelope.is_redacted {
         return None;
     }
     let file = File::decode(envelope.body.clone()).ok()?;
-    let media = xmpp.gate.media()?;
+    let media = xmpp.services.media()?;
     let link = media.link(&envelope.from, &file.id, Purpose::Download, &file.name);
-    let url = format!("{}{link}", xmpp.gate.context.config.web_url());
+    let url = format!("{}{link}", xmpp.services.context.config.web_url());
     let out_of_band = Element::new(ns::OUT_OF_BAND, "x")
-        .holding(Element::new(ns::OUT_OF_BAND, "url").saying(&*url));
-    let about = about(&file, &url);
+        .with_child(Element::new(ns::OUT_OF_BAND, "url").with_text(&*url));
+    let file_sharing = file_sharing_element(&file, &url);
     let stanza = Stanza {
         // Clients show the picture only if there is no other text.
         text: if file.caption.is_empty() {
@@ -141,7 +144,10 @@ pub(crate) fn linked(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
         } else {
             format!("{}\n{url}", file.caption)
         },
-        payload: allowlist::pack([&out_of_band, &about].into_iter(), allowlist::in_message),
+        payload: allowlist::pack(
+            [&out_of_band, &file_sharing].into_iter(),
+            allowlist::is_allowed_in_message,
+        ),
         ..Stanza::default()
     };
     Some(Envelope {
@@ -152,19 +158,19 @@ pub(crate) fn linked(xmpp: &Xmpp, envelope: &Envelope) -> Option<Envelope> {
 }
 
 /// What a link leads to (XEP-0447). Not as in XEP-0385, whose element Converse.js takes for a mention of somebody.
-fn about(file: &File, url: &str) -> Element {
-    let field = |name, text: &str| Element::new(ns::FILE, name).saying(text);
+fn file_sharing_element(file: &File, url: &str) -> Element {
+    let field = |name, text: &str| Element::new(ns::FILE, name).with_text(text);
     let hash = Element::new(ns::HASHES, "hash")
         .with("algo", "sha-256")
-        .saying(STANDARD.encode(&file.digest));
-    let described = Element::new(ns::FILE, "file")
-        .holding(field("media-type", &file.r#type))
-        .holding(field("name", &file.name))
-        .holding(field("size", &file.size.to_string()))
-        .holding(hash);
+        .with_text(STANDARD.encode(&file.digest));
+    let metadata = Element::new(ns::FILE, "file")
+        .with_child(field("media-type", &file.r#type))
+        .with_child(field("name", &file.name))
+        .with_child(field("size", &file.size.to_string()))
+        .with_child(hash);
     let source = Element::new(ns::URL_DATA, "url-data").with("target", url);
     Element::new(ns::FILE_SHARING, "file-sharing")
         .with("disposition", "inline")
-        .holding(described)
-        .holding(Element::new(ns::FILE_SHARING, "sources").holding(source))
+        .with_child(metadata)
+        .with_child(Element::new(ns::FILE_SHARING, "sources").with_child(source))
 }

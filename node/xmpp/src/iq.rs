@@ -2,10 +2,10 @@
 
 use roost_messaging::accounts::Identity;
 
-use crate::context::{Failure, Xmpp, user};
-use crate::muc::RoomQuestion;
-use crate::pubsub::TopicQuestion;
-use crate::roster::PeopleQuestion;
+use crate::context::{Failure, Xmpp, resolve_user};
+use crate::muc::RoomRequest;
+use crate::pubsub::PubsubRequest;
+use crate::roster::RosterRequest;
 use crate::xml::Element;
 use crate::{http_upload, muc, ns, pubsub, roster};
 
@@ -13,11 +13,11 @@ use crate::{http_upload, muc, ns, pubsub, roster};
 const FEATURES: [&str; 9] = [
     ns::BLOCKING,
     ns::CARBONS,
-    ns::CARD,
+    ns::VCARD,
     ns::DISCO_INFO,
     ns::DISCO_ITEMS,
-    ns::IDS,
-    ns::LAST_SEEN,
+    ns::STANZA_IDS,
+    ns::LAST_ACTIVITY,
     ns::PING,
     ns::RECEIPTS,
 ];
@@ -41,7 +41,7 @@ const PUBSUB_FEATURES: [&str; 13] = [
 
 /// Whom a question is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asks<'a> {
+pub(crate) enum IqTarget<'a> {
     /// The server itself, whose services have these domains.
     Server(&'a [String]),
     /// The upload service, which takes files of up to this many bytes.
@@ -58,23 +58,23 @@ pub(crate) enum Asks<'a> {
 
 /// What a question does or asks for.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Question {
+pub(crate) enum IqAction {
     /// Answer with this content.
-    Answer(Option<Element>),
+    Respond(Option<Element>),
     /// Turn copies of the user's own messages on or off (XEP-0280).
     Carbons(bool),
     /// Ask the cluster.
-    Cluster(ClusterQuestion),
+    Cluster(ClusterRequest),
 }
 
 /// A question that the cluster answers.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ClusterQuestion {
-    People(PeopleQuestion),
+pub(crate) enum ClusterRequest {
+    Roster(RosterRequest),
     /// What the user or others publish.
-    Topic(TopicQuestion),
+    Pubsub(PubsubRequest),
     /// A question to the room with this address.
-    Room(String, RoomQuestion),
+    Room(String, RoomRequest),
     /// The rooms of the user.
     Rooms,
     /// A place for a file (XEP-0363).
@@ -82,134 +82,145 @@ pub(crate) enum ClusterQuestion {
 }
 
 /// Reads the content of a question. `None` if the server does not know it.
-pub(crate) fn read(question: &Element, kind: &str, whom: Asks<'_>, own: &str) -> Option<Question> {
-    let (namespace, name) = (question.namespace(), question.name());
-    match whom {
-        Asks::Room(address) => {
-            let asked = muc::read(question, kind)?;
-            let asked = ClusterQuestion::Room(address.to_owned(), asked);
-            return Some(Question::Cluster(asked));
+pub(crate) fn parse(
+    payload: &Element,
+    kind: &str,
+    target: IqTarget<'_>,
+    own_jid: &str,
+) -> Option<IqAction> {
+    let (namespace, name) = (payload.namespace(), payload.name());
+    match target {
+        IqTarget::Room(address) => {
+            let request = muc::parse(payload, kind)?;
+            let request = ClusterRequest::Room(address.to_owned(), request);
+            return Some(IqAction::Cluster(request));
         }
-        Asks::Rooms => {
+        IqTarget::Rooms => {
             return match (kind, namespace) {
-                ("get", ns::DISCO_INFO) => Some(Question::Answer(Some(muc::service()))),
-                ("get", ns::DISCO_ITEMS) => Some(Question::Cluster(ClusterQuestion::Rooms)),
+                ("get", ns::DISCO_INFO) => Some(IqAction::Respond(Some(muc::service_info()))),
+                ("get", ns::DISCO_ITEMS) => Some(IqAction::Cluster(ClusterRequest::Rooms)),
                 _ => None,
             };
         }
-        Asks::Uploads(bytes_max) => {
+        IqTarget::Uploads(bytes_max) => {
             return match (kind, namespace) {
-                ("get", ns::DISCO_INFO) => {
-                    Some(Question::Answer(Some(http_upload::service(bytes_max))))
-                }
+                ("get", ns::DISCO_INFO) => Some(IqAction::Respond(Some(
+                    http_upload::service_info(bytes_max),
+                ))),
                 ("get", ns::UPLOAD) => {
-                    Some(Question::Cluster(ClusterQuestion::Slot(question.clone())))
+                    Some(IqAction::Cluster(ClusterRequest::Slot(payload.clone())))
                 }
                 _ => None,
             };
         }
-        Asks::Server(_) | Asks::Account | Asks::Other(_) => {}
+        IqTarget::Server(_) | IqTarget::Account | IqTarget::Other(_) => {}
     }
-    let publisher = match whom {
-        Asks::Other(address) => address,
-        _ => own,
+    let publisher = match target {
+        IqTarget::Other(address) => address,
+        _ => own_jid,
     };
     if [ns::PUBSUB, ns::PUBSUB_OWNER].contains(&namespace) {
-        return pubsub::read(question, whom == Asks::Account, publisher).map(of_topic);
+        return pubsub::parse(payload, target == IqTarget::Account, publisher).map(pubsub_action);
     }
-    if let Asks::Other(address) = whom {
+    if let IqTarget::Other(address) = target {
         let address = address.to_owned();
         return match (kind, namespace, name) {
-            ("get", ns::CARD, "vCard") => Some(of_people(PeopleQuestion::Profile(address))),
-            ("get", ns::LAST_SEEN, "query") => Some(of_people(PeopleQuestion::LastSeen(address))),
-            // Says nothing about whether there is such an account.
-            ("get", ns::DISCO_INFO, "query") if question.attribute("node").is_none() => {
-                Some(Question::Answer(Some(about(whom))))
+            ("get", ns::VCARD, "vCard") => Some(roster_action(RosterRequest::Profile(address))),
+            ("get", ns::LAST_ACTIVITY, "query") => {
+                Some(roster_action(RosterRequest::LastSeen(address)))
             }
-            ("get", ns::DISCO_ITEMS, "query") => Some(of_topic(TopicQuestion::Topics(address))),
+            // Says nothing about whether there is such an account.
+            ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
+                Some(IqAction::Respond(Some(disco_info(target))))
+            }
+            ("get", ns::DISCO_ITEMS, "query") => {
+                Some(pubsub_action(PubsubRequest::Topics(address)))
+            }
             _ => None,
         };
     }
     Some(match (kind, namespace, name) {
-        ("get", ns::PING, "ping") | ("set", ns::SESSION, "session") => Question::Answer(None),
-        ("get", ns::DISCO_INFO, "query") if question.attribute("node").is_none() => {
-            Question::Answer(Some(about(whom)))
+        ("get", ns::PING, "ping") | ("set", ns::SESSION, "session") => IqAction::Respond(None),
+        ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
+            IqAction::Respond(Some(disco_info(target)))
         }
-        ("get", ns::DISCO_ITEMS, "query") if whom == Asks::Account => {
-            of_topic(TopicQuestion::Topics(own.to_owned()))
+        ("get", ns::DISCO_ITEMS, "query") if target == IqTarget::Account => {
+            pubsub_action(PubsubRequest::Topics(own_jid.to_owned()))
         }
         ("get", ns::DISCO_ITEMS, "query") => {
-            let services = match whom {
-                Asks::Server(domains) => domains,
+            let services = match target {
+                IqTarget::Server(domains) => domains,
                 _ => &[],
             };
             let item =
                 |domain: &String| Element::new(ns::DISCO_ITEMS, "item").with("jid", &**domain);
             let service = services.iter().map(item);
             let items = Element::new(ns::DISCO_ITEMS, "query");
-            Question::Answer(Some(items.holding_all(service)))
+            IqAction::Respond(Some(items.with_children(service)))
         }
-        ("get", ns::UPLOAD, "request") if whom != Asks::Account => {
-            Question::Cluster(ClusterQuestion::Slot(question.clone()))
+        ("get", ns::UPLOAD, "request") if target != IqTarget::Account => {
+            IqAction::Cluster(ClusterRequest::Slot(payload.clone()))
         }
-        ("set", ns::CARBONS, "enable") => Question::Carbons(true),
-        ("set", ns::CARBONS, "disable") => Question::Carbons(false),
+        ("set", ns::CARBONS, "enable") => IqAction::Carbons(true),
+        ("set", ns::CARBONS, "disable") => IqAction::Carbons(false),
         ("get", ns::PRIVATE, "query") => {
-            of_topic(TopicQuestion::Private(question.children().next()?.clone()))
+            pubsub_action(PubsubRequest::Private(payload.children().next()?.clone()))
         }
-        ("set", ns::PRIVATE, "query") => of_topic(TopicQuestion::SetPrivate(
-            question.children().next()?.clone(),
+        ("set", ns::PRIVATE, "query") => pubsub_action(PubsubRequest::SetPrivate(
+            payload.children().next()?.clone(),
         )),
-        _ => of_people(roster::read(question, kind, own)?),
+        _ => roster_action(roster::parse(payload, kind, own_jid)?),
     })
 }
 
-fn of_people(question: PeopleQuestion) -> Question {
-    Question::Cluster(ClusterQuestion::People(question))
+fn roster_action(request: RosterRequest) -> IqAction {
+    IqAction::Cluster(ClusterRequest::Roster(request))
 }
 
-fn of_topic(question: TopicQuestion) -> Question {
-    Question::Cluster(ClusterQuestion::Topic(question))
+fn pubsub_action(request: PubsubRequest) -> IqAction {
+    IqAction::Cluster(ClusterRequest::Pubsub(request))
 }
 
 /// Carries a question out, and returns the content of the answer.
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     xmpp: &Xmpp,
-    by: &Identity,
-    question: ClusterQuestion,
+    identity: &Identity,
+    cluster_request: ClusterRequest,
 ) -> Result<Option<Element>, Failure> {
-    match question {
-        ClusterQuestion::People(asked) => roster::answer(xmpp, by, asked).await,
-        ClusterQuestion::Topic(asked) => pubsub::answer(xmpp, by, asked).await,
-        ClusterQuestion::Room(address, asked) => {
-            muc::answer(xmpp, by, &user(xmpp, &address)?, asked).await
+    match cluster_request {
+        ClusterRequest::Roster(inner) => roster::handle(xmpp, identity, inner).await,
+        ClusterRequest::Pubsub(inner) => pubsub::handle(xmpp, identity, inner).await,
+        ClusterRequest::Room(address, inner) => {
+            muc::handle(xmpp, identity, &resolve_user(xmpp, &address)?, inner).await
         }
-        ClusterQuestion::Rooms => muc::list(xmpp, by).await.map(Some),
-        ClusterQuestion::Slot(request) => http_upload::slot(xmpp, by, &request).await.map(Some),
+        ClusterRequest::Rooms => muc::list_rooms(xmpp, identity).await.map(Some),
+        ClusterRequest::Slot(request) => http_upload::create_slot(xmpp, identity, &request)
+            .await
+            .map(Some),
     }
 }
 
-fn about(whom: Asks<'_>) -> Element {
+fn disco_info(target: IqTarget<'_>) -> Element {
     let identity = |category, kind| {
         Element::new(ns::DISCO_INFO, "identity")
             .with("category", category)
             .with("type", kind)
     };
     let feature = |name: String| Element::new(ns::DISCO_INFO, "feature").with("var", name);
-    let known = FEATURES.into_iter().map(|name| feature(name.to_owned()));
-    let about = Element::new(ns::DISCO_INFO, "query");
-    if let Asks::Server(_) = whom {
+    let features = FEATURES.into_iter().map(|name| feature(name.to_owned()));
+    let query = Element::new(ns::DISCO_INFO, "query");
+    if let IqTarget::Server(_) = target {
         let server = identity("server", "im").with("name", "Roost");
-        return about.holding(server).holding_all(known);
+        return query.with_child(server).with_children(features);
     }
-    let published = PUBSUB_FEATURES.into_iter();
-    let published = published.map(|name| feature(format!("{}#{name}", ns::PUBSUB)));
-    about
-        .holding(identity("account", "registered"))
-        .holding(identity("pubsub", "pep"))
-        .holding_all(known)
-        .holding(feature(ns::PUBSUB.to_owned()))
+    let pubsub_features = PUBSUB_FEATURES.into_iter();
+    let pubsub_features = pubsub_features.map(|name| feature(format!("{}#{name}", ns::PUBSUB)));
+    query
+        .with_child(identity("account", "registered"))
+        .with_child(identity("pubsub", "pep"))
+        .with_children(features)
+        .with_child(feature(ns::PUBSUB.to_owned()))
         // Clients of the older format see the same rooms.
-        .holding(feature(format!("{}#compat", ns::BOOKMARKS)))
-        .holding_all(published)
+        .with_child(feature(format!("{}#compat", ns::BOOKMARKS)))
+        .with_children(pubsub_features)
 }

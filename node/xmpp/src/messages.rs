@@ -7,11 +7,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use prost::Message as _;
 use roost_base::types::MESSAGE_ID_BYTES_MAX;
-use roost_client::{Cursor, Kind, text_of};
+use roost_client::{Cursor, Kind, message_text};
 use roost_proto::v1::{Envelope, Reference, Relation, Stanza};
 use uuid::Uuid;
 
-use crate::message_ids::place_id;
+use crate::message_ids::format_stanza_id;
 use crate::xml::Element;
 use crate::{allowlist, ns, relations};
 
@@ -20,14 +20,14 @@ use crate::{allowlist, ns, relations};
 const ID_BYTES_MIN: usize = 16;
 
 /// Age from which a message tells when it was sent (XEP-0203).
-const DELAYED: Duration = Duration::from_secs(10);
+const DELAY_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Stands for a text that was withdrawn before the client had it, until the correction or retraction replaces it.
-const WITHDRAWN: &str = "(this message was edited or deleted)";
+const REDACTED_TEXT: &str = "(this message was edited or deleted)";
 
 /// What a client's message asks for.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Said {
+pub(crate) enum ParsedMessage {
     /// Send this to the other user.
     Message(Outgoing),
     /// The user has read the other user's messages up to the one with this id (XEP-0333).
@@ -35,7 +35,7 @@ pub(crate) enum Said {
     /// The user writes a message, or has stopped (XEP-0085).
     Typing(bool),
     /// Nothing for others, such as a receipt, which the server makes itself.
-    Nothing,
+    Ignored,
 }
 
 /// A message from a client.
@@ -47,7 +47,7 @@ pub(crate) struct Outgoing {
     pub(crate) stanza_id: String,
     pub(crate) kind: Kind,
     pub(crate) body: Vec<u8>,
-    pub(crate) about: Option<Reference>,
+    pub(crate) relates_to: Option<Reference>,
     /// The client wants to know when it is delivered (XEP-0184).
     pub(crate) wants_receipt: bool,
     /// The client wants to know when it is read (XEP-0333).
@@ -57,21 +57,21 @@ pub(crate) struct Outgoing {
 }
 
 /// Reads a client's message. `about` is the earlier message that it names, if the place of that one is known.
-pub(crate) fn read(message: &Element, about: Option<Reference>) -> Said {
+pub(crate) fn parse(message: &Element, relates_to: Option<Reference>) -> ParsedMessage {
     if let Some(displayed) = message.child(ns::MARKERS, "displayed") {
         let id = displayed.attribute("id").unwrap_or_default();
-        return Said::Displayed(id.to_owned());
+        return ParsedMessage::Displayed(id.to_owned());
     }
     let stanza_id = message.attribute("id").unwrap_or_default();
-    let origin = message.child(ns::IDS, "origin-id");
+    let origin = message.child(ns::STANZA_IDS, "origin-id");
     let origin = origin.and_then(|origin| origin.attribute("id"));
     let id = message_id(origin, stanza_id);
-    let (text, payload) = content(message, about.as_ref());
+    let (text, payload) = extract_content(message, relates_to.as_ref());
     if text.is_none() && payload.is_empty() {
         let mut states = message.children();
         let state = states.find(|state| state.namespace() == ns::CHAT_STATES);
-        return state.map_or(Said::Nothing, |state| {
-            Said::Typing(state.name() == "composing")
+        return state.map_or(ParsedMessage::Ignored, |state| {
+            ParsedMessage::Typing(state.name() == "composing")
         });
     }
     let stanza = Stanza {
@@ -94,49 +94,49 @@ pub(crate) fn read(message: &Element, about: Option<Reference>) -> Said {
     } else {
         (Kind::Stanza, stanza.encode_to_vec())
     };
-    Said::Message(Outgoing {
+    ParsedMessage::Message(Outgoing {
         id,
         stanza_id: stanza_id.to_owned(),
         kind,
         body,
-        about,
+        relates_to,
         wants_receipt: message.child(ns::RECEIPTS, "request").is_some(),
         wants_marker: message.child(ns::MARKERS, "markable").is_some(),
-        is_call: message.child(ns::CALLS, "propose").is_some(),
+        is_call: message.child(ns::JINGLE_MESSAGE, "propose").is_some(),
     })
 }
 
 /// The origin id (XEP-0359), or a long stanza id, or a new id: a message may come twice, but never not at all.
 fn message_id(origin: Option<&str>, stanza: &str) -> String {
-    let fits = |id: &&str| (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains('\0');
-    let long = Some(stanza).filter(|id| id.len() >= ID_BYTES_MIN);
-    let known = origin.filter(fits).or(long.filter(fits));
-    known.map_or_else(|| Uuid::new_v4().to_string(), str::to_owned)
+    let is_valid = |id: &&str| (1..=MESSAGE_ID_BYTES_MAX).contains(&id.len()) && !id.contains('\0');
+    let long_id = Some(stanza).filter(|id| id.len() >= ID_BYTES_MIN);
+    let client_id = origin.filter(is_valid).or(long_id.filter(is_valid));
+    client_id.map_or_else(|| Uuid::new_v4().to_string(), str::to_owned)
 }
 
 /// The text for native clients, and the elements that travel with it. The body is one of them if it is not that text.
-fn content(message: &Element, about: Option<&Reference>) -> (Option<String>, String) {
-    let native = relations::native_text(message, about);
+fn extract_content(message: &Element, relates_to: Option<&Reference>) -> (Option<String>, String) {
+    let native = relations::native_text(message, relates_to);
     let body = message.child(ns::CLIENT, "body");
     let body = body.filter(|_| native.is_none());
     let others = message.children();
     let others = others.filter(|element| !body.is_some_and(|body| std::ptr::eq(body, *element)));
-    let payload = allowlist::pack(others, allowlist::in_message);
+    let payload = allowlist::pack(others, allowlist::is_allowed_in_message);
     (native.or(body.map(Element::text)), payload)
 }
 
 /// What an envelope has for people. `None` for data, for kinds that this node does not know, and for an edit that a later one replaces.
-fn stanza_of(envelope: &Envelope) -> Option<Stanza> {
+fn decode_stanza(envelope: &Envelope) -> Option<Stanza> {
     let relation = envelope.relates_to.as_deref().map(Reference::relation);
     let text = match (envelope.kind(), envelope.is_redacted) {
         (Kind::Data | Kind::Notice | Kind::Unspecified, _) => return None,
         (_, true) => match relation {
             Some(Relation::Reaction | Relation::Edit | Relation::Deletion) => return None,
-            _ => WITHDRAWN.into(),
+            _ => REDACTED_TEXT.into(),
         },
         (Kind::Stanza, _) => return Stanza::decode(envelope.body.clone()).ok(),
         (Kind::Text, _) => String::from_utf8_lossy(&envelope.body),
-        (Kind::File, _) => text_of(envelope)?,
+        (Kind::File, _) => message_text(envelope)?,
     };
     Some(Stanza {
         text: text.into_owned(),
@@ -146,18 +146,18 @@ fn stanza_of(envelope: &Envelope) -> Option<Stanza> {
 
 /// An envelope as a message to a client; `None` if it has nothing for people. `from` and `to` are addresses. `bytes_max` bounds what
 /// other clients may have sent.
-pub(crate) fn message(
+pub(crate) fn from_envelope(
     envelope: &Envelope,
     from: &str,
     to: &str,
     bytes_max: usize,
 ) -> Option<Element> {
-    let stanza = stanza_of(envelope)?;
-    let (kind, is_harmless): (_, fn(&Element) -> bool) = match &stanza.r#type[..] {
-        _ if !envelope.group.is_empty() => ("groupchat", allowlist::in_room),
-        "normal" => ("normal", allowlist::in_message),
-        "headline" => ("headline", allowlist::in_message),
-        _ => ("chat", allowlist::in_message),
+    let stanza = decode_stanza(envelope)?;
+    let (kind, is_allowed): (_, fn(&Element) -> bool) = match &stanza.r#type[..] {
+        _ if !envelope.group.is_empty() => ("groupchat", allowlist::is_allowed_in_room),
+        "normal" => ("normal", allowlist::is_allowed_in_message),
+        "headline" => ("headline", allowlist::is_allowed_in_message),
+        _ => ("chat", allowlist::is_allowed_in_message),
     };
     let id = if stanza.id.is_empty() {
         &envelope.id
@@ -169,51 +169,52 @@ pub(crate) fn message(
         .with("id", &**id)
         .with("from", from)
         .with("to", to);
-    let payload = allowlist::unpack(&stanza.payload, is_harmless, bytes_max);
+    let payload = allowlist::unpack(&stanza.payload, is_allowed, bytes_max);
     let has_text = !stanza.text.is_empty() && !relations::replaces_text(&payload);
-    let body = has_text.then(|| Element::new(ns::CLIENT, "body").saying(stanza.text));
-    Some(message.holding_all(body).holding_all(payload))
+    let body = has_text.then(|| Element::new(ns::CLIENT, "body").with_text(stanza.text));
+    Some(message.with_children(body).with_children(payload))
 }
 
 /// Adds what the client needs to order, mark and date a [`message`] of its own queue. `cursor` is the place in the queue, or for a
 /// message to a group the place there.
-pub(crate) fn delivered(
+pub(crate) fn with_delivery_metadata(
     message: Element,
     envelope: &Envelope,
     cursor: Cursor,
     now_ms: u64,
 ) -> Element {
-    let holder = if envelope.group.is_empty() {
+    let owner = if envelope.group.is_empty() {
         "to"
     } else {
         "from"
     };
-    let holder = message.attribute(holder).unwrap_or_default();
-    let own = holder.split_once('/').map_or(holder, |(bare, _)| bare);
-    let id = Element::new(ns::IDS, "stanza-id")
-        .with("by", own)
-        .with("id", place_id(cursor));
+    let owner = message.attribute(owner).unwrap_or_default();
+    let bare_jid = owner.split_once('/').map_or(owner, |(bare, _)| bare);
+    let id = Element::new(ns::STANZA_IDS, "stanza-id")
+        .with("by", bare_jid)
+        .with("id", format_stanza_id(cursor));
     let markable = Element::new(ns::MARKERS, "markable");
-    let is_late = now_ms.saturating_sub(envelope.sent_at_ms) > DELAYED.as_millis() as u64;
-    let more = if is_late {
-        delay(own, envelope.sent_at_ms)
+    let is_delayed =
+        now_ms.saturating_sub(envelope.sent_at_ms) > DELAY_THRESHOLD.as_millis() as u64;
+    let extra = if is_delayed {
+        delay(bare_jid, envelope.sent_at_ms)
     } else {
         // The sender no longer writes this message.
         Element::new(ns::CHAT_STATES, "active")
     };
-    message.holding_all([markable, id, more])
+    message.with_children([markable, id, extra])
 }
 
 /// The copy of a message that another device of the user has sent (XEP-0280, section 7).
 pub(crate) fn carbon(sent: Element, sent_at_ms: u64, own: &str, to: &str) -> Element {
     let forwarded = Element::new(ns::FORWARD, "forwarded")
-        .holding(delay(own, sent_at_ms))
-        .holding(sent);
+        .with_child(delay(own, sent_at_ms))
+        .with_child(sent);
     Element::new(ns::CLIENT, "message")
         .with("type", "chat")
         .with("from", own)
         .with("to", to)
-        .holding(Element::new(ns::CARBONS, "sent").holding(forwarded))
+        .with_child(Element::new(ns::CARBONS, "sent").with_child(forwarded))
 }
 
 /// When a message was sent (XEP-0203).
@@ -226,7 +227,7 @@ fn delay(by: &str, sent_at_ms: u64) -> Element {
 }
 
 /// Tells the client that its message was delivered or read.
-pub(crate) fn tick(
+pub(crate) fn receipt(
     (namespace, name): (&'static str, &'static str),
     stanza_id: &str,
     (from, to): (&str, &str),
@@ -236,32 +237,32 @@ pub(crate) fn tick(
         .with("id", Uuid::new_v4().to_string())
         .with("from", from)
         .with("to", to)
-        .holding(Element::new(namespace, name).with("id", stanza_id))
+        .with_child(Element::new(namespace, name).with("id", stanza_id))
 }
 
 /// Answers a question (RFC 6120, section 8.2.3).
-pub(crate) fn answer(question: &Element, to: &str, content: Option<Element>) -> Element {
-    in_return(question, "iq", "result", to).holding_all(content)
+pub(crate) fn iq_result(request: &Element, to: &str, content: Option<Element>) -> Element {
+    response_to(request, "iq", "result", to).with_children(content)
 }
 
 /// An empty stanza with the id of `stanza`, from the address that `stanza` was sent to.
-fn in_return(stanza: &Element, name: &'static str, kind: &str, to: &str) -> Element {
+fn response_to(stanza: &Element, name: &'static str, kind: &str, to: &str) -> Element {
     let mut response = Element::new(ns::CLIENT, name)
         .with("type", kind)
         .with("to", to);
-    for (known, given) in [("id", "id"), ("from", "to")] {
-        if let Some(value) = stanza.attribute(given) {
-            response = response.with(known, value);
+    for (target, source) in [("id", "id"), ("from", "to")] {
+        if let Some(value) = stanza.attribute(source) {
+            response = response.with(target, value);
         }
     }
     response
 }
 
 /// The condition for a topic that has other options than the client expects (XEP-0060, section 7.1.5).
-pub(crate) const PRECONDITION: &str = "precondition-not-met";
+pub(crate) const PRECONDITION_NOT_MET: &str = "precondition-not-met";
 
 /// Tells the client that a stanza has failed (RFC 6120, section 8.3).
-pub(crate) fn failed(
+pub(crate) fn stanza_error(
     stanza: &Element,
     to: &str,
     condition: &'static str,
@@ -277,18 +278,19 @@ pub(crate) fn failed(
         "not-acceptable" | "bad-request" => "modify",
         _ => "cancel",
     };
-    let text = text.map(|text| Element::new(ns::STANZA_ERRORS, "text").saying(text));
-    let special = (condition == PRECONDITION).then(|| Element::new(ns::PUBSUB_ERRORS, condition));
-    let condition = match special {
+    let text = text.map(|text| Element::new(ns::STANZA_ERRORS, "text").with_text(text));
+    let pubsub_condition =
+        (condition == PRECONDITION_NOT_MET).then(|| Element::new(ns::PUBSUB_ERRORS, condition));
+    let condition = match pubsub_condition {
         Some(_) => "conflict",
         None => condition,
     };
     let error = Element::new(ns::CLIENT, "error")
         .with("type", kind)
-        .holding(Element::new(ns::STANZA_ERRORS, condition))
-        .holding_all(text)
-        .holding_all(special);
-    in_return(stanza, name, "error", to).holding(error)
+        .with_child(Element::new(ns::STANZA_ERRORS, condition))
+        .with_children(text)
+        .with_children(pubsub_condition);
+    response_to(stanza, name, "error", to).with_child(error)
 }
 
 #[cfg(test)]
@@ -302,9 +304,9 @@ mod tests {
     const BOB: &str = "+4915100000002@localhost/phone";
 
     fn outgoing(text: &str) -> Outgoing {
-        match read(&xml::parse(text, 10_000).unwrap(), None) {
-            Said::Message(outgoing) => outgoing,
-            said => panic!("{said:?}"),
+        match parse(&xml::parse(text, 10_000).unwrap(), None) {
+            ParsedMessage::Message(outgoing) => outgoing,
+            parsed => panic!("{parsed:?}"),
         }
     }
 
@@ -318,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_text_is_readable_for_every_client() {
+    fn plain_message_is_sent_as_text() {
         let sent = outgoing(
             "<message xmlns='jabber:client' type='chat' to='x' id='0123456789abcdef'><body>Hi</body>\
              <active xmlns='http://jabber.org/protocol/chatstates'/><request xmlns='urn:xmpp:receipts'/>\
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_harmless_elements_of_a_message_are_passed_on() {
+    fn forwards_allowlisted_elements() {
         let sent = outgoing(
             "<message xmlns='jabber:client' type='chat' id='7'><body>Look</body><body xml:lang='de'>Schau</body>\
              <x xmlns='jabber:x:oob'><url>https://a.example/b.jpg</url></x>\
@@ -338,44 +340,44 @@ mod tests {
         );
         assert_eq!(sent.kind, Kind::Stanza);
         let envelope = envelope(sent);
-        assert_eq!(text_of(&envelope).as_deref(), Some("Look"));
-        let came = message(&envelope, ANN, BOB, 10_000).unwrap();
-        assert_eq!(came.attribute("id"), Some("7"));
+        assert_eq!(message_text(&envelope).as_deref(), Some("Look"));
+        let received = from_envelope(&envelope, ANN, BOB, 10_000).unwrap();
+        assert_eq!(received.attribute("id"), Some("7"));
         assert_ne!(envelope.id, "7");
-        let names: Vec<&str> = came.children().map(Element::name).collect();
+        let names: Vec<&str> = received.children().map(Element::name).collect();
         assert_eq!(names, ["body", "body", "x"]);
-        let link = came.child("jabber:x:oob", "x").unwrap();
+        let link = received.child("jabber:x:oob", "x").unwrap();
         assert!(link.child("jabber:x:oob", "url").is_some());
     }
 
     /// Goal: a client of any protocol cannot pretend to be the server.
     #[test]
-    fn forged_payloads_are_not_passed_on() {
+    fn drops_forged_payloads() {
         let forged = Stanza {
             text: "hi".to_owned(),
             payload: "<payload xmlns='jabber:client'><sent xmlns='urn:xmpp:carbons:2'/><x xmlns='jabber:x:oob'/></payload>".to_owned(),
             ..Stanza::default()
         };
-        let broken = Stanza {
+        let malformed = Stanza {
             payload: "</message><iq/>".to_owned(),
             ..forged.clone()
         };
-        for (stanza, names) in [(forged, vec!["body", "x"]), (broken, vec!["body"])] {
+        for (stanza, names) in [(forged, vec!["body", "x"]), (malformed, vec!["body"])] {
             let envelope = Envelope {
                 kind: Kind::Stanza.into(),
                 body: stanza.encode_to_vec().into(),
                 ..Envelope::default()
             };
-            let came = message(&envelope, ANN, BOB, 10_000).unwrap();
+            let received = from_envelope(&envelope, ANN, BOB, 10_000).unwrap();
             assert_eq!(
-                came.children().map(Element::name).collect::<Vec<_>>(),
+                received.children().map(Element::name).collect::<Vec<_>>(),
                 names
             );
         }
     }
 
     #[test]
-    fn short_ids_are_not_taken_for_repetitions() {
+    fn short_ids_are_not_used_for_dedup() {
         let sent = |text| outgoing(text).id;
         let short =
             "<message xmlns='jabber:client' type='chat' id='purple1'><body>a</body></message>";
@@ -387,27 +389,27 @@ mod tests {
 
     #[test]
     fn typing_receipts_and_markers_are_not_sent_as_messages() {
-        let said = |content: &str| {
+        let parsed = |content: &str| {
             let text = format!("<message xmlns='jabber:client' type='chat'>{content}</message>");
-            read(&xml::parse(&text, 1000).unwrap(), None)
+            parse(&xml::parse(&text, 1000).unwrap(), None)
         };
         let state = |name| {
-            said(&format!(
+            parsed(&format!(
                 "<{name} xmlns='http://jabber.org/protocol/chatstates'/>"
             ))
         };
-        assert_eq!(state("composing"), Said::Typing(true));
-        assert_eq!(state("paused"), Said::Typing(false));
+        assert_eq!(state("composing"), ParsedMessage::Typing(true));
+        assert_eq!(state("paused"), ParsedMessage::Typing(false));
         assert_eq!(
-            said("<received xmlns='urn:xmpp:receipts' id='a'/>"),
-            Said::Nothing
+            parsed("<received xmlns='urn:xmpp:receipts' id='a'/>"),
+            ParsedMessage::Ignored
         );
-        let displayed = said("<displayed xmlns='urn:xmpp:chat-markers:0' id='a'/>");
-        assert_eq!(displayed, Said::Displayed("a".to_owned()));
+        let displayed = parsed("<displayed xmlns='urn:xmpp:chat-markers:0' id='a'/>");
+        assert_eq!(displayed, ParsedMessage::Displayed("a".to_owned()));
     }
 
     #[test]
-    fn a_late_message_says_when_it_was_sent() {
+    fn delayed_message_has_timestamp() {
         let envelope = Envelope {
             id: "m".to_owned(),
             kind: Kind::Text.into(),
@@ -419,13 +421,13 @@ mod tests {
             incarnation: 1,
             seq: 2,
         };
-        let came = message(&envelope, ANN, BOB, 1000).unwrap();
-        let at = |now_ms| delivered(came.clone(), &envelope, cursor, now_ms);
+        let received = from_envelope(&envelope, ANN, BOB, 1000).unwrap();
+        let at = |now_ms| with_delivery_metadata(received.clone(), &envelope, cursor, now_ms);
         assert_eq!(at(2_000).child(ns::DELAY, "delay"), None);
         let late = at(60_000);
         let delay = late.child(ns::DELAY, "delay").unwrap();
         assert_eq!(delay.attribute("stamp"), Some("1970-01-01T00:00:01Z"));
-        let id = late.child(ns::IDS, "stanza-id").unwrap();
+        let id = late.child(ns::STANZA_IDS, "stanza-id").unwrap();
         assert_eq!(id.attribute("by"), Some("+4915100000002@localhost"));
     }
 }

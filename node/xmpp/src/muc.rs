@@ -11,19 +11,19 @@ use roost_proto::peer::PublishedItem;
 use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
 use roost_state::shard::NAMES_MAX;
 
-use crate::context::{Failure, Xmpp, accounts, failure, nickname, user};
-use crate::vcard::{card, profile};
+use crate::context::{Failure, Xmpp, accounts, nickname, resolve_user, to_failure};
+use crate::vcard::{parse_vcard, to_vcard};
 use crate::xml::Element;
 use crate::{context, data_forms, ns};
 
-const NAME: &str = "muc#roomconfig_roomname";
-const MODERATED: &str = "muc#roomconfig_moderatedroom";
+const NAME_FIELD: &str = "muc#roomconfig_roomname";
+const MODERATED_FIELD: &str = "muc#roomconfig_moderatedroom";
 
 /// A question to a room.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum RoomQuestion {
+pub(crate) enum RoomRequest {
     /// What the room is (XEP-0045, section 6.4).
-    About,
+    Info,
     /// The members with this affiliation (section 9.5).
     Members(String),
     /// Give these people affiliations (sections 9 and 10).
@@ -32,71 +32,74 @@ pub(crate) enum RoomQuestion {
     Settings,
     SetSettings(Vec<(String, String)>),
     /// The room's picture (XEP-0054).
-    Card,
-    SetCard(Element),
+    VCard,
+    SetVCard(Element),
 }
 
 /// Reads a question to a room.
-pub(crate) fn read(question: &Element, kind: &str) -> Option<RoomQuestion> {
+pub(crate) fn parse(payload: &Element, kind: &str) -> Option<RoomRequest> {
     let items = || {
-        question
+        payload
             .children()
-            .filter(|item| item.is(ns::ROOM_ADMIN, "item"))
+            .filter(|item| item.is(ns::MUC_ADMIN, "item"))
     };
     let text = |item: &Element, name| item.attribute(name).unwrap_or_default().to_owned();
-    Some(match (kind, question.namespace(), question.name()) {
-        ("get", ns::DISCO_INFO, "query") if question.attribute("node").is_none() => {
-            RoomQuestion::About
+    Some(match (kind, payload.namespace(), payload.name()) {
+        ("get", ns::DISCO_INFO, "query") if payload.attribute("node").is_none() => {
+            RoomRequest::Info
         }
-        ("get", ns::ROOM_ADMIN, "query") => {
-            RoomQuestion::Members(text(items().next()?, "affiliation"))
+        ("get", ns::MUC_ADMIN, "query") => {
+            RoomRequest::Members(text(items().next()?, "affiliation"))
         }
-        ("set", ns::ROOM_ADMIN, "query") => {
-            let wanted = items().map(|item| (text(item, "jid"), text(item, "affiliation")));
-            RoomQuestion::SetMembers(wanted.collect())
+        ("set", ns::MUC_ADMIN, "query") => {
+            let requested = items().map(|item| (text(item, "jid"), text(item, "affiliation")));
+            RoomRequest::SetMembers(requested.collect())
         }
-        ("get", ns::ROOM_OWNER, "query") => RoomQuestion::Settings,
-        ("set", ns::ROOM_OWNER, "query") => {
-            let form = question.child(ns::FORMS, "x")?;
+        ("get", ns::MUC_OWNER, "query") => RoomRequest::Settings,
+        ("set", ns::MUC_OWNER, "query") => {
+            let form = payload.child(ns::FORMS, "x")?;
             let fields = data_forms::fields(form);
-            RoomQuestion::SetSettings(
+            RoomRequest::SetSettings(
                 fields
                     .map(|(name, value)| (name.to_owned(), value))
                     .collect(),
             )
         }
-        ("get", ns::CARD, "vCard") => RoomQuestion::Card,
-        ("set", ns::CARD, "vCard") => RoomQuestion::SetCard(question.clone()),
+        ("get", ns::VCARD, "vCard") => RoomRequest::VCard,
+        ("set", ns::VCARD, "vCard") => RoomRequest::SetVCard(payload.clone()),
         _ => return None,
     })
 }
 
 /// Carries a question to the room `group` out, and returns the content of the answer.
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     xmpp: &Xmpp,
-    by: &Identity,
+    caller: &Identity,
     group: &UserId,
-    asked: RoomQuestion,
+    request: RoomRequest,
 ) -> Result<Option<Element>, Failure> {
     let accounts = accounts(xmpp)?;
-    let known = accounts.group(by, group.as_str()).await.map_err(failure)?;
-    let change = match asked {
-        RoomQuestion::About => return Ok(Some(about(&known))),
-        RoomQuestion::Settings => return Ok(Some(settings(&known))),
-        RoomQuestion::Members(affiliation) => {
-            let members = known.members.iter().filter(|member| {
+    let existing = accounts
+        .group(caller, group.as_str())
+        .await
+        .map_err(to_failure)?;
+    let change = match request {
+        RoomRequest::Info => return Ok(Some(room_info(&existing))),
+        RoomRequest::Settings => return Ok(Some(settings_form(&existing))),
+        RoomRequest::Members(affiliation) => {
+            let members = existing.members.iter().filter(|member| {
                 !member.is_invited && affiliation_of(member.role()) == affiliation
             });
-            let items = members.map(|member| item(xmpp, ns::ROOM_ADMIN, &known, member));
-            let list = Element::new(ns::ROOM_ADMIN, "query").holding_all(items);
+            let items = members.map(|member| item(xmpp, ns::MUC_ADMIN, &existing, member));
+            let list = Element::new(ns::MUC_ADMIN, "query").with_children(items);
             return Ok(Some(list));
         }
-        RoomQuestion::Card => {
-            let profile = accounts.get_profile(by, group.as_str()).await;
-            return Ok(Some(card(&profile.map_err(failure)?)));
+        RoomRequest::VCard => {
+            let profile = accounts.get_profile(caller, group.as_str()).await;
+            return Ok(Some(to_vcard(&profile.map_err(to_failure)?)));
         }
-        RoomQuestion::SetCard(card) => {
-            let profile = profile(&card)?;
+        RoomRequest::SetVCard(vcard) => {
+            let profile = parse_vcard(&vcard)?;
             ChangeGroupRequest {
                 avatar: Some(GroupAvatar {
                     avatar: profile.avatar,
@@ -105,27 +108,30 @@ pub(crate) async fn answer(
                 ..ChangeGroupRequest::default()
             }
         }
-        RoomQuestion::SetMembers(wanted) => affiliations(xmpp, &known, &wanted)?,
-        RoomQuestion::SetSettings(fields) => {
+        RoomRequest::SetMembers(requested) => affiliation_change(xmpp, &existing, &requested)?,
+        RoomRequest::SetSettings(fields) => {
             let value = |name| {
                 let mut fields = fields.iter();
-                fields.find(|(known, _)| known == name).map(|(_, it)| it)
+                fields
+                    .find(|(existing, _)| existing == name)
+                    .map(|(_, it)| it)
             };
             ChangeGroupRequest {
-                name: value(NAME).cloned().unwrap_or_default(),
-                only_admins_post: value(MODERATED).map(|value| value == "1" || value == "true"),
+                name: value(NAME_FIELD).cloned().unwrap_or_default(),
+                only_admins_post: value(MODERATED_FIELD)
+                    .map(|value| value == "1" || value == "true"),
                 ..ChangeGroupRequest::default()
             }
         }
     };
-    apply(xmpp, by, group, change).await?;
+    change_group(xmpp, caller, group, change).await?;
     Ok(None)
 }
 
 /// Changes a group.
-pub(crate) async fn apply(
+pub(crate) async fn change_group(
     xmpp: &Xmpp,
-    by: &Identity,
+    caller: &Identity,
     group: &UserId,
     change: ChangeGroupRequest,
 ) -> Result<(), Failure> {
@@ -134,22 +140,25 @@ pub(crate) async fn apply(
         group: group.to_string(),
         ..change
     };
-    accounts.change_group(by, change).await.map_err(failure)
+    accounts
+        .change_group(caller, change)
+        .await
+        .map_err(to_failure)
 }
 
 /// Adds or removes people, or gives them other roles.
-fn affiliations(
+fn affiliation_change(
     xmpp: &Xmpp,
-    known: &Group,
-    wanted: &[(String, String)],
+    group: &Group,
+    requested: &[(String, String)],
 ) -> Result<ChangeGroupRequest, Failure> {
-    if wanted.len() > NAMES_MAX {
+    if requested.len() > NAMES_MAX {
         return Err(("not-acceptable", "too many people at once".to_owned()));
     }
     let mut change = ChangeGroupRequest::default();
-    for (address, affiliation) in wanted {
-        let user = user(xmpp, address)?.to_string();
-        let member = known.members.iter().find(|member| member.user == user);
+    for (address, affiliation) in requested {
+        let user = resolve_user(xmpp, address)?.to_string();
+        let member = group.members.iter().find(|member| member.user == user);
         let role = match &affiliation[..] {
             "owner" => GroupRole::Owner,
             "admin" => GroupRole::Admin,
@@ -177,138 +186,167 @@ fn affiliations(
 
 /// Lets a client enter a room, or creates the room if there is none (XEP-0045, sections 7.2 and 10.1). Returns what the client gets:
 /// everybody's presence, its own as the last one, and the subject. Also returns the place of the group's newest message.
-pub(crate) async fn enter(
+pub(crate) async fn join(
     xmpp: &Xmpp,
-    by: &Identity,
+    caller: &Identity,
     presence: &Element,
-    full: &str,
+    full_jid: &str,
 ) -> Result<(UserId, u64, Vec<Element>), Failure> {
     let accounts = accounts(xmpp)?;
     let address = presence.attribute("to").unwrap_or_default();
-    let group = user(xmpp, address)?;
-    let (known, is_new) = match accounts.group(by, group.as_str()).await {
+    let group = resolve_user(xmpp, address)?;
+    let (existing, is_new) = match accounts.group(caller, group.as_str()).await {
         Err(error) if error.code() == Code::NotFound => {
             let request = CreateGroupRequest {
                 group: group.to_string(),
-                name: name_of(&group).to_owned(),
+                name: local_part(&group).to_owned(),
                 members: Vec::new(),
             };
-            let created = accounts.create_group(by, request).await;
+            let created = accounts.create_group(caller, request).await;
             let created = created.map_err(|error| match error.code() {
                 Code::AlreadyExists => ("registration-required", "only members enter".to_owned()),
-                _ => failure(error),
+                _ => to_failure(error),
             });
             (created?, true)
         }
-        known => (known.map_err(failure)?, false),
+        existing => (existing.map_err(to_failure)?, false),
     };
-    let own = by.user.as_str();
+    let own_user = caller.user.as_str();
     let nickname = address.split_once('/').map_or("", |(_, nickname)| nickname);
-    let mut codes = vec![OWN];
+    let mut codes = vec![SELF_PRESENCE];
     codes.extend(is_new.then_some("201"));
-    codes.extend((nickname != context::nickname(own)).then_some("210"));
-    let others = known.members.iter();
-    let others = others.filter(|member| member.user != own && !member.is_invited);
-    let myself = known.members.iter().filter(|member| member.user == own);
+    codes.extend((nickname != context::nickname(own_user)).then_some("210"));
+    let others = existing.members.iter();
+    let others = others.filter(|member| member.user != own_user && !member.is_invited);
+    let own_member = existing
+        .members
+        .iter()
+        .filter(|member| member.user == own_user);
     let mut stanzas: Vec<Element> = others
-        .map(|member| occupant(xmpp, &known, member, full, &[]))
+        .map(|member| occupant_presence(xmpp, &existing, member, full_jid, &[]))
         .collect();
-    stanzas.extend(myself.map(|member| occupant(xmpp, &known, member, full, &codes)));
+    stanzas.extend(
+        own_member.map(|member| occupant_presence(xmpp, &existing, member, full_jid, &codes)),
+    );
     let subject = Element::new(ns::CLIENT, "message")
         .with("type", "groupchat")
         .with("from", xmpp.address(group.as_str()))
-        .with("to", full)
-        .holding(Element::new(ns::CLIENT, "subject"));
+        .with("to", full_jid)
+        .with_child(Element::new(ns::CLIENT, "subject"));
     stanzas.push(subject);
-    Ok((group, known.newest_seq, stanzas))
+    Ok((group, existing.newest_seq, stanzas))
 }
 
 /// Marks the presence of the client itself.
-pub(crate) const OWN: &str = "110";
+pub(crate) const SELF_PRESENCE: &str = "110";
 
 /// Tells a client that it has left a room, or why (XEP-0045, sections 7.14 and 9.4).
-pub(crate) fn left(xmpp: &Xmpp, group: &str, user: &str, full: &str, codes: &[&str]) -> Element {
-    let item = Element::new(ns::ROOM_USER, "item")
+pub(crate) fn leave_presence(
+    xmpp: &Xmpp,
+    group: &str,
+    user: &str,
+    full_jid: &str,
+    codes: &[&str],
+) -> Element {
+    let item = Element::new(ns::MUC_USER, "item")
         .with("affiliation", "none")
         .with("role", "none")
         .with("jid", xmpp.address(user));
-    presence_of(xmpp, group, user, full, item, codes).with("type", "unavailable")
+    room_presence(xmpp, group, user, full_jid, item, codes).with("type", "unavailable")
 }
 
 /// What a client in the room is told of a change (XEP-0045, sections 9 and 10).
-pub(crate) fn changed(xmpp: &Xmpp, notice: &GroupNotice, own: &str, full: &str) -> Vec<Element> {
+pub(crate) fn change_stanzas(
+    xmpp: &Xmpp,
+    notice: &GroupNotice,
+    own_user: &str,
+    full_jid: &str,
+) -> Vec<Element> {
     let group = Group {
         group: notice.group.clone(),
         only_admins_post: notice.only_admins_post,
         ..Group::default()
     };
-    let codes = |user: &str| if user == own { &[OWN][..] } else { &[] };
+    let codes = |user: &str| {
+        if user == own_user {
+            &[SELF_PRESENCE][..]
+        } else {
+            &[]
+        }
+    };
     let added = notice.added.iter().map(|user| GroupMember {
         user: user.clone(),
         role: GroupRole::Member.into(),
         ..GroupMember::default()
     });
-    let shown = added.chain(notice.roles.iter().cloned());
-    let shown = shown.map(|member| occupant(xmpp, &group, &member, full, codes(&member.user)));
+    let presences = added.chain(notice.roles.iter().cloned());
+    let presences = presences
+        .map(|member| occupant_presence(xmpp, &group, &member, full_jid, codes(&member.user)));
     let removed = notice.removed.iter().map(|user| {
-        let by_others = (notice.by != *user).then_some("321");
-        let codes: Vec<_> = by_others
+        let removed_code = (notice.by != *user).then_some("321");
+        let codes: Vec<_> = removed_code
             .into_iter()
             .chain(codes(user).iter().copied())
             .collect();
-        left(xmpp, &notice.group, user, full, &codes)
+        leave_presence(xmpp, &notice.group, user, full_jid, &codes)
     });
-    let settings = Element::new(ns::ROOM_USER, "x")
-        .holding(Element::new(ns::ROOM_USER, "status").with("code", "104"));
+    let settings = Element::new(ns::MUC_USER, "x")
+        .with_child(Element::new(ns::MUC_USER, "status").with("code", "104"));
     let settings = Element::new(ns::CLIENT, "message")
         .with("type", "groupchat")
         .with("from", xmpp.address(&notice.group))
-        .with("to", full)
-        .holding(settings);
-    shown.chain(removed).chain([settings]).collect()
+        .with("to", full_jid)
+        .with_child(settings);
+    presences.chain(removed).chain([settings]).collect()
 }
 
 /// The addresses and names of the rooms that a user belongs to.
-pub(crate) async fn of_user(xmpp: &Xmpp, by: &Identity) -> Result<Vec<(String, String)>, Failure> {
-    let groups = accounts(xmpp)?.list_groups(by).await.map_err(failure)?;
+pub(crate) async fn user_rooms(
+    xmpp: &Xmpp,
+    caller: &Identity,
+) -> Result<Vec<(String, String)>, Failure> {
+    let groups = accounts(xmpp)?
+        .list_groups(caller)
+        .await
+        .map_err(to_failure)?;
     let groups = groups.groups.into_iter();
     let rooms = groups.map(|group| (xmpp.address(&group.group), group.name));
     Ok(rooms.collect())
 }
 
 /// The same as an answer (XEP-0045, section 6.3).
-pub(crate) async fn list(xmpp: &Xmpp, by: &Identity) -> Result<Element, Failure> {
-    let rooms = of_user(xmpp, by).await?.into_iter();
+pub(crate) async fn list_rooms(xmpp: &Xmpp, caller: &Identity) -> Result<Element, Failure> {
+    let rooms = user_rooms(xmpp, caller).await?.into_iter();
     let items = rooms.map(|(address, name)| {
         Element::new(ns::DISCO_ITEMS, "item")
             .with("jid", address)
             .with("name", name)
     });
-    Ok(Element::new(ns::DISCO_ITEMS, "query").holding_all(items))
+    Ok(Element::new(ns::DISCO_ITEMS, "query").with_children(items))
 }
 
 /// A room as a bookmark of the user `own` (XEP-0402).
-pub(crate) fn bookmark(room: String, name: &str, own: &str) -> PublishedItem {
+pub(crate) fn bookmark(room: String, name: &str, own_user: &str) -> PublishedItem {
     let conference = Element::new(ns::BOOKMARKS, "conference")
         .with("name", name)
         .with("autojoin", "true")
-        .holding(Element::new(ns::BOOKMARKS, "nick").saying(nickname(own)));
+        .with_child(Element::new(ns::BOOKMARKS, "nick").with_text(nickname(own_user)));
     let payload = conference.to_xml();
     PublishedItem { id: room, payload }
 }
 
 /// The service that holds all rooms (XEP-0045, section 6.2).
-pub(crate) fn service() -> Element {
+pub(crate) fn service_info() -> Element {
     let identity = Element::new(ns::DISCO_INFO, "identity")
         .with("category", "conference")
         .with("type", "text")
         .with("name", "Groups");
     Element::new(ns::DISCO_INFO, "query")
-        .holding(identity)
-        .holding_all([ns::ROOM, ns::DISCO_INFO, ns::DISCO_ITEMS].map(feature))
+        .with_child(identity)
+        .with_children([ns::MUC, ns::DISCO_INFO, ns::DISCO_ITEMS].map(feature))
 }
 
-fn about(group: &Group) -> Element {
+fn room_info(group: &Group) -> Element {
     let identity = Element::new(ns::DISCO_INFO, "identity")
         .with("category", "conference")
         .with("type", "text")
@@ -319,11 +357,11 @@ fn about(group: &Group) -> Element {
         "muc_unmoderated"
     };
     let features = [
-        ns::ROOM,
-        ns::ROOM_STABLE_IDS,
-        ns::CARD,
+        ns::MUC,
+        ns::MUC_STABLE_ID,
+        ns::VCARD,
         ns::DISCO_INFO,
-        ns::IDS,
+        ns::STANZA_IDS,
         ns::MODERATION,
         "muc_hidden",
         "muc_membersonly",
@@ -338,55 +376,55 @@ fn about(group: &Group) -> Element {
         ("muc#roominfo_occupants", &*members),
         // XEP-0486, section 3.
         ("muc#roominfo_avatarhash", &*group.avatar_id),
-        (NAME, &*group.name),
+        (NAME_FIELD, &*group.name),
     ];
     Element::new(ns::DISCO_INFO, "query")
-        .holding(identity)
-        .holding_all(features.map(feature))
-        .holding(data_forms::form("result", info))
+        .with_child(identity)
+        .with_children(features.map(feature))
+        .with_child(data_forms::form("result", info))
 }
 
 fn feature(name: &str) -> Element {
     Element::new(ns::DISCO_INFO, "feature").with("var", name)
 }
 
-fn settings(group: &Group) -> Element {
+fn settings_form(group: &Group) -> Element {
     let moderated = if group.only_admins_post { "1" } else { "0" };
     let fields = [
         ("FORM_TYPE", "http://jabber.org/protocol/muc#roomconfig"),
-        (NAME, &*group.name),
-        (MODERATED, moderated),
+        (NAME_FIELD, &*group.name),
+        (MODERATED_FIELD, moderated),
     ];
-    Element::new(ns::ROOM_OWNER, "query").holding(data_forms::form("form", fields))
+    Element::new(ns::MUC_OWNER, "query").with_child(data_forms::form("form", fields))
 }
 
 /// The presence of a member.
-fn occupant(
+fn occupant_presence(
     xmpp: &Xmpp,
     group: &Group,
     member: &GroupMember,
-    full: &str,
+    full_jid: &str,
     codes: &[&str],
 ) -> Element {
-    let item = item(xmpp, ns::ROOM_USER, group, member);
-    presence_of(xmpp, &group.group, &member.user, full, item, codes)
+    let item = item(xmpp, ns::MUC_USER, group, member);
+    room_presence(xmpp, &group.group, &member.user, full_jid, item, codes)
 }
 
-fn presence_of(
+fn room_presence(
     xmpp: &Xmpp,
     group: &str,
     user: &str,
-    full: &str,
+    full_jid: &str,
     item: Element,
     codes: &[&str],
 ) -> Element {
     let codes = codes.iter();
-    let codes = codes.map(|code| Element::new(ns::ROOM_USER, "status").with("code", *code));
-    let about = Element::new(ns::ROOM_USER, "x").holding(item);
+    let codes = codes.map(|code| Element::new(ns::MUC_USER, "status").with("code", *code));
+    let muc_user = Element::new(ns::MUC_USER, "x").with_child(item);
     Element::new(ns::CLIENT, "presence")
         .with("from", xmpp.occupant(group, user))
-        .with("to", full)
-        .holding(about.holding_all(codes))
+        .with("to", full_jid)
+        .with_child(muc_user.with_children(codes))
 }
 
 fn item(xmpp: &Xmpp, namespace: &'static str, group: &Group, member: &GroupMember) -> Element {
@@ -411,7 +449,8 @@ fn affiliation_of(role: GroupRole) -> &'static str {
 }
 
 /// The part of a group's address that rooms show.
-fn name_of(group: &UserId) -> &str {
+fn local_part(group: &UserId) -> &str {
     let name = group.as_str();
-    name.strip_prefix(roost_base::types::GROUP).unwrap_or(name)
+    name.strip_prefix(roost_base::types::GROUP_PREFIX)
+        .unwrap_or(name)
 }

@@ -10,30 +10,30 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 
 /// Stanzas without an outcome. Beyond it nothing more is read from the client.
-pub(crate) const OPEN_MAX: usize = 256;
+pub(crate) const PENDING_STANZAS_MAX: usize = 256;
 
 /// Stanzas that are not counted although they have an outcome, because one before them has none. Beyond it nothing more is read.
-const AHEAD_MAX: usize = 4096;
+const OUT_OF_ORDER_MAX: usize = 4096;
 
-pub(crate) struct Stanzas<O> {
-    open: FuturesUnordered<BoxFuture<'static, (u64, O)>>,
+pub(crate) struct PendingStanzas<O> {
+    pending: FuturesUnordered<BoxFuture<'static, (u64, O)>>,
     /// The number of the next stanza.
     next: u64,
     /// All stanzas before this one are settled.
-    settled: u64,
+    settled_before: u64,
     /// Later ones that are settled, too.
-    ahead: BTreeSet<u64>,
+    out_of_order: BTreeSet<u64>,
     /// The first stanza that the client counts.
     counted_from: u64,
 }
 
-impl<O: 'static> Stanzas<O> {
+impl<O: 'static> PendingStanzas<O> {
     pub(crate) fn new() -> Self {
         Self {
-            open: FuturesUnordered::new(),
+            pending: FuturesUnordered::new(),
             next: 0,
-            settled: 0,
-            ahead: BTreeSet::new(),
+            settled_before: 0,
+            out_of_order: BTreeSet::new(),
             counted_from: 0,
         }
     }
@@ -42,42 +42,42 @@ impl<O: 'static> Stanzas<O> {
     pub(crate) fn push(&mut self, outcome: impl Future<Output = O> + Send + 'static) {
         let number = self.next;
         self.next += 1;
-        self.open
+        self.pending
             .push(outcome.map(move |outcome| (number, outcome)).boxed());
     }
 
     /// The next outcome, with the stanza's number for [`Stanzas::settle`]. `None` if no stanza is open. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<(u64, O)> {
-        self.open.next().await
+        self.pending.next().await
     }
 
     /// The client need not send this stanza again.
     pub(crate) fn settle(&mut self, number: u64) {
-        if number >= self.settled {
-            self.ahead.insert(number);
+        if number >= self.settled_before {
+            self.out_of_order.insert(number);
         }
-        while self.ahead.remove(&self.settled) {
-            self.settled += 1;
+        while self.out_of_order.remove(&self.settled_before) {
+            self.settled_before += 1;
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.open.is_empty()
+        self.pending.is_empty()
     }
 
     /// Whether the client may send more.
-    pub(crate) fn has_room(&self) -> bool {
-        self.open.len() < OPEN_MAX && self.ahead.len() < AHEAD_MAX
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.pending.len() < PENDING_STANZAS_MAX && self.out_of_order.len() < OUT_OF_ORDER_MAX
     }
 
     /// The client counts its stanzas from the next one on.
-    pub(crate) fn begin_count(&mut self) {
+    pub(crate) fn start_counting(&mut self) {
         self.counted_from = self.next;
     }
 
     /// How many of the counted stanzas the client need not send again. Begins again at 0 after 2^32.
-    pub(crate) fn count(&self) -> u32 {
-        self.settled.saturating_sub(self.counted_from) as u32
+    pub(crate) fn handled_count(&self) -> u32 {
+        self.settled_before.saturating_sub(self.counted_from) as u32
     }
 }
 
@@ -89,22 +89,22 @@ mod tests {
 
     /// Goal: a stanza whose shard does not answer delays no answer to others, and is not counted as handled.
     #[tokio::test]
-    async fn an_open_stanza_holds_up_only_the_count() {
-        let mut stanzas = Stanzas::new();
+    async fn pending_stanza_blocks_only_handled_count() {
+        let mut stanzas = PendingStanzas::new();
         stanzas.push(ready("before the count"));
-        stanzas.begin_count();
+        stanzas.start_counting();
         stanzas.push(ready("first"));
         stanzas.push(pending());
         stanzas.push(ready("last"));
-        let mut came = Vec::new();
+        let mut outcomes = Vec::new();
         while let Some(Some((number, outcome))) = stanzas.next().now_or_never() {
             stanzas.settle(number);
-            came.push(outcome);
+            outcomes.push(outcome);
         }
-        came.sort_unstable();
-        assert_eq!(came, ["before the count", "first", "last"]);
-        assert_eq!(stanzas.count(), 1);
+        outcomes.sort_unstable();
+        assert_eq!(outcomes, ["before the count", "first", "last"]);
+        assert_eq!(stanzas.handled_count(), 1);
         stanzas.settle(2);
-        assert_eq!(stanzas.count(), 3);
+        assert_eq!(stanzas.handled_count(), 3);
     }
 }

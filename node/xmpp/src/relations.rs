@@ -6,7 +6,7 @@
 
 use roost_proto::v1::{Envelope, Reference, Relation};
 
-use crate::message_ids::Earlier;
+use crate::message_ids::RelatedMessage;
 use crate::ns;
 use crate::xml::Element;
 
@@ -18,10 +18,10 @@ const ELEMENTS: [(Relation, &str, &str); 4] = [
     (Relation::Reply, ns::REPLIES, "reply"),
 ];
 
-const DELETED: &str = "(an earlier message was deleted)";
+const DELETED_TEXT: &str = "(an earlier message was deleted)";
 
 /// What a client's message has to do with an earlier one, and the id of that one.
-pub(crate) fn named(message: &Element) -> Option<(Relation, &str)> {
+pub(crate) fn parse_relation(message: &Element) -> Option<(Relation, &str)> {
     ELEMENTS
         .into_iter()
         .find_map(|(relation, namespace, name)| {
@@ -30,25 +30,25 @@ pub(crate) fn named(message: &Element) -> Option<(Relation, &str)> {
 }
 
 /// The stanza id of the message that a moderator asks the room to retract.
-pub(crate) fn moderated(iq: &Element) -> Option<&str> {
-    let asked = iq.child(ns::MODERATION, "moderate")?;
-    let retracts = asked.child(ns::RETRACTIONS, "retract").is_some();
+pub(crate) fn moderation_target(iq: &Element) -> Option<&str> {
+    let request = iq.child(ns::MODERATION, "moderate")?;
+    let retracts = request.child(ns::RETRACTIONS, "retract").is_some();
     let is_set = iq.attribute("type") == Some("set");
-    asked.attribute("id").filter(|_| retracts && is_set)
+    request.attribute("id").filter(|_| retracts && is_set)
 }
 
 /// The text of a client's message for native clients. `None` if that is its body.
-pub(crate) fn native_text(message: &Element, about: Option<&Reference>) -> Option<String> {
+pub(crate) fn native_text(message: &Element, relates_to: Option<&Reference>) -> Option<String> {
     let body = message.child(ns::CLIENT, "body").map(Element::text);
-    match (named(message)?.0, about) {
+    match (parse_relation(message)?.0, relates_to) {
         (Relation::Deletion, Some(_)) => Some(String::new()),
-        (Relation::Deletion, None) => Some(DELETED.to_owned()),
+        (Relation::Deletion, None) => Some(DELETED_TEXT.to_owned()),
         // Native clients have one reaction for each person.
         (Relation::Reaction, _) => {
             let reactions = message.child(ns::REACTIONS, "reactions")?.children();
             Some(reactions.last().map(Element::text).unwrap_or_default())
         }
-        (_, Some(_)) => without_quote(message, &body?),
+        (_, Some(_)) => strip_quote(message, &body?),
         (_, None) => None,
     }
 }
@@ -63,92 +63,99 @@ pub(crate) fn replaces_text(elements: &[Element]) -> bool {
 }
 
 /// A reply without the quote for apps that do not know replies (XEP-0428). `None` if it has no quote, or nothing else.
-fn without_quote(message: &Element, body: &str) -> Option<String> {
+fn strip_quote(message: &Element, body: &str) -> Option<String> {
     let is_quote =
         |it: &&Element| it.is(ns::FALLBACK, "fallback") && it.attribute("for") == Some(ns::REPLIES);
     let quote = message.children().find(is_quote)?;
     let quote = quote.child(ns::FALLBACK, "body")?;
-    let bound = |name| quote.attribute(name)?.parse::<usize>().ok();
-    let quoted = bound("start")?..bound("end")?;
+    let offset = |name| quote.attribute(name)?.parse::<usize>().ok();
+    let quoted = offset("start")?..offset("end")?;
     // The bounds count code points (XEP-0426).
-    let kept = body.chars().enumerate();
-    let kept = kept.filter_map(|(at, character)| (!quoted.contains(&at)).then_some(character));
-    Some(kept.collect::<String>()).filter(|text| !text.is_empty())
+    let remaining = body.chars().enumerate();
+    let remaining =
+        remaining.filter_map(|(index, character)| (!quoted.contains(&index)).then_some(character));
+    Some(remaining.collect::<String>()).filter(|text| !text.is_empty())
 }
 
 /// Adds the envelope's reference to its stanza. `address` gives the address of a user in this chat. `None` if there is nothing to show.
-pub(crate) fn shown(
+pub(crate) fn apply_relation(
     message: Element,
     envelope: &Envelope,
-    earlier: Option<Earlier>,
+    related: Option<RelatedMessage>,
     address: impl Fn(&str) -> String,
 ) -> Option<Element> {
-    let about = envelope.relates_to.as_deref();
-    let relation = about.map_or(Relation::Unspecified, Reference::relation);
+    let relates_to = envelope.relates_to.as_deref();
+    let relation = relates_to.map_or(Relation::Unspecified, Reference::relation);
     let text = || {
         let body = message.child(ns::CLIENT, "body");
         body.map(Element::text).unwrap_or_default()
     };
-    let content = match (relation, earlier) {
-        (Relation::Deletion, Some(Earlier { id, author }))
+    let content = match (relation, related) {
+        (Relation::Deletion, Some(RelatedMessage { id, author }))
             if !envelope.group.is_empty() && author != envelope.from =>
         {
-            return Some(moderation(message, id, address(&envelope.from)));
+            return Some(moderator_retraction(message, id, address(&envelope.from)));
         }
-        _ if named(&message).is_some() => return Some(message),
+        _ if parse_relation(&message).is_some() => return Some(message),
         (Relation::Unspecified, _) | (Relation::Reply, None) => return Some(message),
-        (Relation::Reply, Some(Earlier { id, author })) => {
+        (Relation::Reply, Some(RelatedMessage { id, author })) => {
             let reply = Element::new(ns::REPLIES, "reply").with("id", id);
-            return Some(message.holding(match &*author {
+            return Some(message.with_child(match &*author {
                 "" => reply,
                 author => reply.with("to", address(author)),
             }));
         }
-        (Relation::Edit, Some(Earlier { id, .. })) => {
-            return Some(message.holding(Element::new(ns::CORRECTIONS, "replace").with("id", id)));
+        (Relation::Edit, Some(RelatedMessage { id, .. })) => {
+            return Some(
+                message.with_child(Element::new(ns::CORRECTIONS, "replace").with("id", id)),
+            );
         }
         (Relation::Edit, None) => vec![body(format!("(edited) {}", text()))],
-        (Relation::Reaction, Some(Earlier { id, .. })) => vec![reactions(id, text())],
+        (Relation::Reaction, Some(RelatedMessage { id, .. })) => vec![reactions(id, text())],
         (Relation::Reaction, None) => {
             let emoji = Some(text()).filter(|emoji| !emoji.is_empty())?;
             vec![body(format!("(reaction to an earlier message) {emoji}"))]
         }
-        (Relation::Deletion, Some(Earlier { id, .. })) => retraction(id, None),
-        (Relation::Deletion, None) => vec![body(DELETED)],
+        (Relation::Deletion, Some(RelatedMessage { id, .. })) => retraction(id, None),
+        (Relation::Deletion, None) => vec![body(DELETED_TEXT)],
     };
-    Some(holding_only(message, content))
+    Some(replace_children(message, content))
 }
 
 /// A deletion by an administrator comes from the room itself, which has checked the right.
-fn moderation(mut message: Element, id: String, by: String) -> Element {
-    message.change("from", |occupant| {
+fn moderator_retraction(mut message: Element, id: String, moderator: String) -> Element {
+    message.map_attribute("from", |occupant| {
         occupant.split('/').next().unwrap_or_default().to_owned()
     });
-    let moderated = Element::new(ns::MODERATION, "moderated").with("by", by);
-    holding_only(message, retraction(id, Some(moderated)))
+    let moderated = Element::new(ns::MODERATION, "moderated").with("by", moderator);
+    replace_children(message, retraction(id, Some(moderated)))
 }
 
 fn retraction(id: String, moderated: Option<Element>) -> Vec<Element> {
     let retract = Element::new(ns::RETRACTIONS, "retract").with("id", id);
     let fallback = Element::new(ns::FALLBACK, "fallback").with("for", ns::RETRACTIONS);
-    vec![retract.holding_all(moderated), fallback, body(DELETED)]
+    vec![
+        retract.with_children(moderated),
+        fallback,
+        body(DELETED_TEXT),
+    ]
 }
 
 fn reactions(id: String, emoji: String) -> Element {
     let reaction = Some(emoji).filter(|emoji| !emoji.is_empty());
-    let reaction = reaction.map(|emoji| Element::new(ns::REACTIONS, "reaction").saying(emoji));
+    let reaction = reaction.map(|emoji| Element::new(ns::REACTIONS, "reaction").with_text(emoji));
     Element::new(ns::REACTIONS, "reactions")
         .with("id", id)
-        .holding_all(reaction)
+        .with_children(reaction)
 }
 
 fn body(text: impl Into<String>) -> Element {
-    Element::new(ns::CLIENT, "body").saying(text)
+    Element::new(ns::CLIENT, "body").with_text(text)
 }
 
-fn holding_only(mut message: Element, content: Vec<Element>) -> Element {
-    message.keep(|_| false);
-    message.holding_all(content)
+fn replace_children(mut message: Element, content: Vec<Element>) -> Element {
+    message.retain(|_| false);
+    message.with_children(content)
 }
 
 #[cfg(test)]
@@ -156,10 +163,10 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use Relation::{Deletion, Edit, Reaction, Reply};
-    use roost_client::{Kind, text_of};
+    use roost_client::{Kind, message_text};
 
     use super::*;
-    use crate::messages::Said;
+    use crate::messages::ParsedMessage;
     use crate::{messages, xml};
 
     const RETRACT: &str = "<retract xmlns='urn:xmpp:message-retract:1' id='m'/>";
@@ -171,7 +178,7 @@ mod tests {
         }
     }
 
-    fn native(relation: Relation, text: &'static str) -> Envelope {
+    fn native_envelope(relation: Relation, text: &'static str) -> Envelope {
         Envelope {
             from: "bob".to_owned(),
             kind: Kind::Text.into(),
@@ -182,29 +189,29 @@ mod tests {
     }
 
     /// What an app sends, if the place of the earlier message is known or not.
-    fn of_app(content: &str, is_known: bool) -> Envelope {
+    fn xmpp_envelope(content: &str, is_known: bool) -> Envelope {
         let text = format!("<message xmlns='jabber:client' type='chat'>{content}</message>");
         let message = xml::parse(&text, 10_000).unwrap();
-        let about = is_known.then(|| reference(named(&message).unwrap().0));
-        let Said::Message(sent) = messages::read(&message, about) else {
+        let relates_to = is_known.then(|| reference(parse_relation(&message).unwrap().0));
+        let ParsedMessage::Message(sent) = messages::parse(&message, relates_to) else {
             panic!("no message");
         };
         Envelope {
             kind: sent.kind.into(),
             body: sent.body.into(),
-            relates_to: sent.about.map(Box::new),
-            ..native(Reply, "")
+            relates_to: sent.relates_to.map(Box::new),
+            ..native_envelope(Reply, "")
         }
     }
 
     /// What an app gets, if it has the earlier message of this author or not.
     fn stanza(envelope: &Envelope, author: Option<&str>) -> Option<Element> {
-        let message = messages::message(envelope, "room/bob", "ann", 10_000)?;
-        let earlier = author.map(|author| Earlier {
+        let message = messages::from_envelope(envelope, "room/bob", "ann", 10_000)?;
+        let related = author.map(|author| RelatedMessage {
             id: "m".to_owned(),
             author: author.to_owned(),
         });
-        shown(message, envelope, earlier, |user| format!("room/{user}"))
+        apply_relation(message, envelope, related, |user| format!("room/{user}"))
     }
 
     fn content(envelope: &Envelope, author: Option<&str>) -> String {
@@ -217,7 +224,7 @@ mod tests {
 
     /// Goal: native clients get the text that their reference needs, or one that stands alone, and other apps get what was sent.
     #[test]
-    fn an_app_is_understood_by_native_clients_and_other_apps() {
+    fn xmpp_relations_reach_native_and_xmpp_clients() {
         let reply = "<body>&gt; 🍵?\nYes</body><reply xmlns='urn:xmpp:reply:0' id='m'/>\
                      <fallback xmlns='urn:xmpp:fallback:0' for='urn:xmpp:reply:0'><body end='5' start='0'/></fallback>";
         let reactions = "<reactions xmlns='urn:xmpp:reactions:0' id='m'><reaction>🍵</reaction>\
@@ -225,19 +232,19 @@ mod tests {
         let none = "<reactions xmlns='urn:xmpp:reactions:0' id='m'/>";
         let correction = format!("{reply}<replace xmlns='urn:xmpp:message-correct:0' id='m'/>");
         let retraction = format!("{RETRACT}<body>Gone</body>");
-        for (sent, relation, known, unknown) in [
+        for (sent, relation, if_known, if_unknown) in [
             (reply, Reply, "Yes", "> 🍵?\nYes"),
             (reactions, Reaction, "👍", "👍"),
             (none, Reaction, "", ""),
             (&*correction, Edit, "Yes", "> 🍵?\nYes"),
-            (&*retraction, Deletion, "", DELETED),
-            (RETRACT, Deletion, "", DELETED),
+            (&*retraction, Deletion, "", DELETED_TEXT),
+            (RETRACT, Deletion, "", DELETED_TEXT),
         ] {
-            let about = of_app(sent, true).relates_to.unwrap();
-            assert_eq!(about.relation(), relation);
-            for (is_known, text) in [(true, known), (false, unknown)] {
-                let envelope = of_app(sent, is_known);
-                assert_eq!(text_of(&envelope).unwrap(), text);
+            let relates_to = xmpp_envelope(sent, true).relates_to.unwrap();
+            assert_eq!(relates_to.relation(), relation);
+            for (is_known, text) in [(true, if_known), (false, if_unknown)] {
+                let envelope = xmpp_envelope(sent, is_known);
+                assert_eq!(message_text(&envelope).unwrap(), text);
                 assert_eq!(content(&envelope, Some("bob")), sent);
                 assert_eq!(content(&envelope, None), sent);
             }
@@ -245,44 +252,44 @@ mod tests {
     }
 
     #[test]
-    fn a_native_reference_becomes_an_element_or_a_text() {
-        let deleted = format!("<body>{DELETED}</body>");
+    fn native_reference_becomes_element_or_fallback_text() {
+        let deleted = format!("<body>{DELETED_TEXT}</body>");
         let retraction = format!(
             "{RETRACT}<fallback xmlns='urn:xmpp:fallback:0' for='urn:xmpp:message-retract:1'/>{deleted}"
         );
-        for (envelope, known, unknown) in [
+        for (envelope, if_known, if_unknown) in [
             (
-                native(Reply, "Yes"),
+                native_envelope(Reply, "Yes"),
                 "<body>Yes</body><reply xmlns='urn:xmpp:reply:0' id='m' to='room/bob'/>",
                 "<body>Yes</body>",
             ),
             (
-                native(Reaction, "👍"),
+                native_envelope(Reaction, "👍"),
                 "<reactions xmlns='urn:xmpp:reactions:0' id='m'><reaction>👍</reaction></reactions>",
                 "<body>(reaction to an earlier message) 👍</body>",
             ),
             (
-                native(Edit, "No"),
+                native_envelope(Edit, "No"),
                 "<body>No</body><replace xmlns='urn:xmpp:message-correct:0' id='m'/>",
                 "<body>(edited) No</body>",
             ),
-            (native(Deletion, ""), &*retraction, &*deleted),
+            (native_envelope(Deletion, ""), &*retraction, &*deleted),
         ] {
-            assert_eq!(content(&envelope, Some("bob")), known);
-            assert_eq!(content(&envelope, None), unknown);
+            assert_eq!(content(&envelope, Some("bob")), if_known);
+            assert_eq!(content(&envelope, None), if_unknown);
         }
-        let taken_back = native(Reaction, "");
+        let removed = native_envelope(Reaction, "");
         let none = "<reactions xmlns='urn:xmpp:reactions:0' id='m'/>";
-        assert_eq!(content(&taken_back, Some("bob")), none);
-        assert_eq!(stanza(&taken_back, None), None);
+        assert_eq!(content(&removed, Some("bob")), none);
+        assert_eq!(stanza(&removed, None), None);
     }
 
     /// Goal: the room speaks only for the deletion that it has checked. Method: the sender's own element names another message.
     #[test]
-    fn the_room_retracts_what_an_administrator_has_deleted() {
+    fn admin_deletion_is_sent_as_room_retraction() {
         let deletion = Envelope {
             group: "group.a".to_owned(),
-            ..of_app(&RETRACT.replace("'m'", "'other'"), true)
+            ..xmpp_envelope(&RETRACT.replace("'m'", "'other'"), true)
         };
         let from = |author| {
             let stanza = stanza(&deletion, Some(author)).unwrap();
@@ -290,25 +297,26 @@ mod tests {
         };
         assert_eq!([from("bob"), from("eve")], ["room/bob", "room"]);
         let moderated = content(&deletion, Some("eve"));
-        let by = "id='m'><moderated xmlns='urn:xmpp:message-moderate:1' by='room/bob'/></retract>";
-        assert!(moderated.contains(by) && !moderated.contains("other"));
+        let moderator =
+            "id='m'><moderated xmlns='urn:xmpp:message-moderate:1' by='room/bob'/></retract>";
+        assert!(moderated.contains(moderator) && !moderated.contains("other"));
     }
 
     #[test]
-    fn data_is_hidden_and_a_withdrawn_text_keeps_its_place() {
+    fn data_is_hidden_and_redacted_text_gets_placeholder() {
         for kind in [Kind::Data.into(), 99] {
             let data = Envelope {
                 kind,
-                ..native(Reply, "garbage")
+                ..native_envelope(Reply, "garbage")
             };
             assert_eq!(stanza(&data, None), None);
         }
-        let withdrawn = |relation| Envelope {
+        let redacted = |relation| Envelope {
             is_redacted: true,
-            ..native(relation, "")
+            ..native_envelope(relation, "")
         };
-        let text = content(&withdrawn(Relation::Unspecified), None);
+        let text = content(&redacted(Relation::Unspecified), None);
         assert_eq!(text, "<body>(this message was edited or deleted)</body>");
-        assert_eq!(stanza(&withdrawn(Edit), Some("bob")), None);
+        assert_eq!(stanza(&redacted(Edit), Some("bob")), None);
     }
 }

@@ -8,14 +8,14 @@ use roost_proto::v1::{Contact, ContactNotice, Subscription};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::context::{Failure, Xmpp, accounts, failure, user};
-use crate::vcard::{card, profile};
+use crate::context::{Failure, Xmpp, accounts, resolve_user, to_failure};
+use crate::vcard::{parse_vcard, to_vcard};
 use crate::xml::Element;
 use crate::{ns, pubsub};
 
 /// A question about people.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum PeopleQuestion {
+pub(crate) enum RosterRequest {
     /// The contact list, unless the client has this version of it.
     Contacts(Option<String>),
     /// Change or remove this item of the contact list.
@@ -32,81 +32,95 @@ pub(crate) enum PeopleQuestion {
 }
 
 /// Reads a question about people. `own` is the address of the user who asks.
-pub(crate) fn read(question: &Element, kind: &str, own: &str) -> Option<PeopleQuestion> {
-    Some(match (kind, question.namespace(), question.name()) {
+pub(crate) fn parse(payload: &Element, kind: &str, own_jid: &str) -> Option<RosterRequest> {
+    Some(match (kind, payload.namespace(), payload.name()) {
         ("get", ns::ROSTER, "query") => {
-            PeopleQuestion::Contacts(question.attribute("ver").map(str::to_owned))
+            RosterRequest::Contacts(payload.attribute("ver").map(str::to_owned))
         }
         ("set", ns::ROSTER, "query") => {
-            PeopleQuestion::SetContact(question.child(ns::ROSTER, "item")?.clone())
+            RosterRequest::SetContact(payload.child(ns::ROSTER, "item")?.clone())
         }
-        ("get", ns::BLOCKING, "blocklist") => PeopleQuestion::Blocked,
-        ("set", ns::BLOCKING, "block") => PeopleQuestion::SetBlocked(addresses(question), true),
-        ("set", ns::BLOCKING, "unblock") => PeopleQuestion::SetBlocked(addresses(question), false),
-        ("get", ns::CARD, "vCard") => PeopleQuestion::Profile(own.to_owned()),
-        ("set", ns::CARD, "vCard") => PeopleQuestion::SetProfile(question.clone()),
+        ("get", ns::BLOCKING, "blocklist") => RosterRequest::Blocked,
+        ("set", ns::BLOCKING, "block") => RosterRequest::SetBlocked(item_jids(payload), true),
+        ("set", ns::BLOCKING, "unblock") => RosterRequest::SetBlocked(item_jids(payload), false),
+        ("get", ns::VCARD, "vCard") => RosterRequest::Profile(own_jid.to_owned()),
+        ("set", ns::VCARD, "vCard") => RosterRequest::SetProfile(payload.clone()),
         _ => return None,
     })
 }
 
 /// The addresses of the items in a question.
-fn addresses(question: &Element) -> Vec<String> {
-    let items = question.children().filter_map(|item| item.attribute("jid"));
+fn item_jids(payload: &Element) -> Vec<String> {
+    let items = payload.children().filter_map(|item| item.attribute("jid"));
     items.map(str::to_owned).collect()
 }
 
 /// Carries a question out, and returns the content of the answer.
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     xmpp: &Xmpp,
-    by: &Identity,
-    asked: PeopleQuestion,
+    caller: &Identity,
+    request: RosterRequest,
 ) -> Result<Option<Element>, Failure> {
     let accounts = accounts(xmpp)?;
-    match asked {
-        PeopleQuestion::Contacts(known) => {
-            let contacts = accounts.list_contacts(by).await.map_err(failure)?.contacts;
-            return Ok(contact_list(xmpp, &contacts, known.as_deref()));
+    match request {
+        RosterRequest::Contacts(existing) => {
+            let contacts = accounts
+                .list_contacts(caller)
+                .await
+                .map_err(to_failure)?
+                .contacts;
+            return Ok(roster_result(xmpp, &contacts, existing.as_deref()));
         }
-        PeopleQuestion::SetContact(item) => {
-            let contact = contact(xmpp, &item)?;
-            accounts.set_contact(by, contact).await.map_err(failure)?;
+        RosterRequest::SetContact(item) => {
+            let contact = parse_contact(xmpp, &item)?;
+            accounts
+                .set_contact(caller, contact)
+                .await
+                .map_err(to_failure)?;
         }
-        PeopleQuestion::Blocked => {
-            let blocked = accounts.list_blocked(by).await.map_err(failure)?.users;
+        RosterRequest::Blocked => {
+            let blocked = accounts
+                .list_blocked(caller)
+                .await
+                .map_err(to_failure)?
+                .users;
             let items = blocked
                 .iter()
                 .map(|user| Element::new(ns::BLOCKING, "item").with("jid", xmpp.address(user)));
-            let list = Element::new(ns::BLOCKING, "blocklist").holding_all(items);
+            let list = Element::new(ns::BLOCKING, "blocklist").with_children(items);
             return Ok(Some(list));
         }
-        PeopleQuestion::SetBlocked(addresses, blocked) => {
-            block(xmpp, accounts, by, &addresses, blocked).await?;
+        RosterRequest::SetBlocked(addresses, blocked) => {
+            set_blocked(xmpp, accounts, caller, &addresses, blocked).await?;
         }
-        PeopleQuestion::Profile(address) => {
-            let user = user(xmpp, &address)?;
-            let profile = accounts.get_profile(by, user.as_str()).await;
-            let profile = profile.map_err(failure)?;
-            return Ok(Some(card(&profile)));
+        RosterRequest::Profile(address) => {
+            let user = resolve_user(xmpp, &address)?;
+            let profile = accounts.get_profile(caller, user.as_str()).await;
+            let profile = profile.map_err(to_failure)?;
+            return Ok(Some(to_vcard(&profile)));
         }
-        PeopleQuestion::SetProfile(card) => {
+        RosterRequest::SetProfile(vcard) => {
             // A vCard does not say who may see the profile.
-            let known = accounts.get_profile(by, by.user.as_str()).await;
-            let known = known.map_err(failure)?;
+            let existing = accounts.get_profile(caller, caller.user.as_str()).await;
+            let existing = existing.map_err(to_failure)?;
             let profile = Profile {
-                contacts_only: known.contacts_only,
-                is_unlisted: known.is_unlisted,
-                ..profile(&card)?
+                contacts_only: existing.contacts_only,
+                is_unlisted: existing.is_unlisted,
+                ..parse_vcard(&vcard)?
             };
-            accounts.set_profile(by, profile).await.map_err(failure)?;
+            accounts
+                .set_profile(caller, profile)
+                .await
+                .map_err(to_failure)?;
         }
-        PeopleQuestion::LastSeen(address) => {
-            let seen_ms = pubsub::seen_ms(xmpp, by, &address).await?;
-            if seen_ms == 0 {
-                let why = "this person does not show it, or has never left";
-                return Err(("forbidden", why.to_owned()));
+        RosterRequest::LastSeen(address) => {
+            let last_seen_ms = pubsub::last_seen_ms(xmpp, caller, &address).await?;
+            if last_seen_ms == 0 {
+                let reason = "this person does not show it, or has never left";
+                return Err(("forbidden", reason.to_owned()));
             }
-            let ago_ms = (xmpp.gate.context.wall)().saturating_sub(seen_ms);
-            let last = Element::new(ns::LAST_SEEN, "query");
+            let ago_ms = (xmpp.services.context.wall_clock)().saturating_sub(last_seen_ms);
+            let last = Element::new(ns::LAST_ACTIVITY, "query");
             return Ok(Some(last.with("seconds", (ago_ms / 1000).to_string())));
         }
     }
@@ -116,33 +130,36 @@ pub(crate) async fn answer(
 /// Asks for the presence of the user with this address, or decides whether that user sees the own one (RFC 6121, section 3).
 pub(crate) async fn subscribe(
     xmpp: &Xmpp,
-    by: &Identity,
+    caller: &Identity,
     address: &str,
-    step: Subscription,
+    action: Subscription,
 ) -> Result<(), Failure> {
     let accounts = accounts(xmpp)?;
     let request = SubscribeRequest {
-        user: user(xmpp, address)?.to_string(),
-        action: step.into(),
+        user: resolve_user(xmpp, address)?.to_string(),
+        action: action.into(),
     };
-    accounts.subscribe(by, request).await.map_err(failure)
+    accounts
+        .subscribe(caller, request)
+        .await
+        .map_err(to_failure)
 }
 
 /// The questions that the user has not answered yet. Each client gets them when it comes (RFC 6121, section 3.1.3).
-pub(crate) async fn open_questions(xmpp: &Xmpp, by: &Identity) -> Vec<Element> {
+pub(crate) async fn pending_subscription_requests(xmpp: &Xmpp, caller: &Identity) -> Vec<Element> {
     let contacts = match accounts(xmpp) {
-        Ok(accounts) => accounts.list_contacts(by).await,
+        Ok(accounts) => accounts.list_contacts(caller).await,
         Err(_) => return Vec::new(),
     };
     let contacts = contacts.unwrap_or_default().contacts.into_iter();
-    let asking = contacts.filter(|contact| contact.is_pending_in);
-    asking
+    let pending = contacts.filter(|contact| contact.is_pending_in);
+    pending
         .map(|contact| {
             let from = xmpp.address(&contact.user);
-            told(
+            subscription_presence(
                 Subscription::Subscribe,
                 from,
-                xmpp.address(by.user.as_str()),
+                xmpp.address(caller.user.as_str()),
             )
         })
         .collect()
@@ -150,38 +167,51 @@ pub(crate) async fn open_questions(xmpp: &Xmpp, by: &Identity) -> Vec<Element> {
 
 /// What a client is told when an entry of the contact list has changed: the new entry (RFC 6121, section 2.1.6), and what the
 /// other person has said.
-pub(crate) fn changed(xmpp: &Xmpp, notice: ContactNotice, own: &str, full: &str) -> Vec<Element> {
-    let (step, contact) = (notice.action(), notice.contact.unwrap_or_default());
+pub(crate) fn change_stanzas(
+    xmpp: &Xmpp,
+    notice: ContactNotice,
+    own_jid: &str,
+    full_jid: &str,
+) -> Vec<Element> {
+    let (action, contact) = (notice.action(), notice.contact.unwrap_or_default());
     let address = xmpp.address(&contact.user);
     let item = if contact.is_listed {
-        Some(item(xmpp, &contact))
+        Some(roster_item(xmpp, &contact))
     } else {
         // Otherwise a stranger has asked.
-        (step == Subscription::Unspecified).then(|| {
+        (action == Subscription::Unspecified).then(|| {
             Element::new(ns::ROSTER, "item")
                 .with("jid", &*address)
                 .with("subscription", "remove")
         })
     };
-    let entry = item.map(|item| {
+    let roster_push = item.map(|item| {
         Element::new(ns::CLIENT, "iq")
             .with("type", "set")
             .with("id", Uuid::new_v4().to_string())
-            .with("to", full)
-            .holding(Element::new(ns::ROSTER, "query").holding(item))
+            .with("to", full_jid)
+            .with_child(Element::new(ns::ROSTER, "query").with_child(item))
     });
-    let said = (step != Subscription::Unspecified).then(|| told(step, &*address, own));
-    let gone = (step == Subscription::Unsubscribed).then(|| {
+    let subscription = (action != Subscription::Unspecified)
+        .then(|| subscription_presence(action, &*address, own_jid));
+    let unavailable = (action == Subscription::Unsubscribed).then(|| {
         Element::new(ns::CLIENT, "presence")
             .with("type", "unavailable")
             .with("from", &*address)
-            .with("to", own)
+            .with("to", own_jid)
     });
-    [gone, said, entry].into_iter().flatten().collect()
+    [unavailable, subscription, roster_push]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
-fn told(step: Subscription, from: impl Into<String>, to: impl Into<String>) -> Element {
-    let kind = match step {
+fn subscription_presence(
+    action: Subscription,
+    from: impl Into<String>,
+    to: impl Into<String>,
+) -> Element {
+    let kind = match action {
         Subscription::Subscribed => "subscribed",
         Subscription::Unsubscribe => "unsubscribe",
         Subscription::Unsubscribed => "unsubscribed",
@@ -194,21 +224,25 @@ fn told(step: Subscription, from: impl Into<String>, to: impl Into<String>) -> E
 }
 
 /// The contact list as an answer. `None` if the client has it (RFC 6121, section 2.6).
-fn contact_list(xmpp: &Xmpp, contacts: &[Contact], known: Option<&str>) -> Option<Element> {
+fn roster_result(
+    xmpp: &Xmpp,
+    contacts: &[Contact],
+    client_version: Option<&str>,
+) -> Option<Element> {
     let listed = || contacts.iter().filter(|contact| contact.is_listed);
     let rows: Vec<u8> = listed()
         .flat_map(Contact::encode_length_delimited_to_vec)
         .collect();
     let version = format!("{:016x}", xxh3_64(&rows));
-    let items = listed().map(|contact| item(xmpp, contact));
-    (known != Some(&*version)).then(|| {
+    let items = listed().map(|contact| roster_item(xmpp, contact));
+    (client_version != Some(&*version)).then(|| {
         Element::new(ns::ROSTER, "query")
             .with("ver", version)
-            .holding_all(items)
+            .with_children(items)
     })
 }
 
-fn item(xmpp: &Xmpp, contact: &Contact) -> Element {
+fn roster_item(xmpp: &Xmpp, contact: &Contact) -> Element {
     let subscription = match (contact.is_subscribed, contact.is_subscriber) {
         (true, true) => "both",
         (true, false) => "to",
@@ -225,39 +259,48 @@ fn item(xmpp: &Xmpp, contact: &Contact) -> Element {
         item = item.with("ask", "subscribe");
     }
     let groups = contact.groups.iter();
-    item.holding_all(groups.map(|group| Element::new(ns::ROSTER, "group").saying(&**group)))
+    item.with_children(groups.map(|group| Element::new(ns::ROSTER, "group").with_text(&**group)))
 }
 
-fn contact(xmpp: &Xmpp, item: &Element) -> Result<SetContactRequest, Failure> {
+fn parse_contact(xmpp: &Xmpp, item: &Element) -> Result<SetContactRequest, Failure> {
     let groups = item
         .children()
         .filter(|child| child.is(ns::ROSTER, "group"));
     Ok(SetContactRequest {
-        user: user(xmpp, item.attribute("jid").unwrap_or_default())?.to_string(),
+        user: resolve_user(xmpp, item.attribute("jid").unwrap_or_default())?.to_string(),
         name: item.attribute("name").unwrap_or_default().to_owned(),
         groups: groups.map(Element::text).collect(),
         removed: item.attribute("subscription") == Some("remove"),
     })
 }
 
-async fn block(
+async fn set_blocked(
     xmpp: &Xmpp,
     accounts: &Accounts,
-    by: &Identity,
+    caller: &Identity,
     addresses: &[String],
     blocked: bool,
 ) -> Result<(), Failure> {
     let users = addresses.iter();
-    let users = users.map(|address| user(xmpp, address).map(|user| user.to_string()));
+    let users = users.map(|address| resolve_user(xmpp, address).map(|user| user.to_string()));
     let mut users = users.collect::<Result<Vec<_>, _>>()?;
     match (users.is_empty(), blocked) {
         (true, true) => return Err(("bad-request", "no address is given".to_owned())),
-        (true, false) => users = accounts.list_blocked(by).await.map_err(failure)?.users,
+        (true, false) => {
+            users = accounts
+                .list_blocked(caller)
+                .await
+                .map_err(to_failure)?
+                .users
+        }
         (false, _) => {}
     }
     for user in users {
         let request = SetBlockedRequest { user, blocked };
-        accounts.set_blocked(by, request).await.map_err(failure)?;
+        accounts
+            .set_blocked(caller, request)
+            .await
+            .map_err(to_failure)?;
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use roost_proto::storage::Device;
 
 /// The client's first message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct First {
+pub(crate) struct ClientFirst {
     pub(crate) user: String,
     /// The beginning of the message, about channel binding, which this server does not offer.
     gs2_header: String,
@@ -33,12 +33,12 @@ pub(crate) struct Proof {
     /// The device's key.
     pub(crate) key: [u8; SECRET_BYTES],
     /// The server's last message, by which the client knows the server.
-    pub(crate) answer: String,
+    pub(crate) server_final: String,
 }
 
-impl First {
+impl ClientFirst {
     /// Reads `n,,n=USER,r=NONCE`. `None` if the client wants something else.
-    pub(crate) fn read(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (binding, rest) = text.split_once(',')?;
         let (_, bare) = rest.split_once(',')?;
         let mut fields = bare.split(',');
@@ -53,8 +53,8 @@ impl First {
     }
 
     /// Answers with the salt of the user's passwords. `drawn` is random.
-    pub(crate) fn challenge(self, salt: &str, drawn: &str) -> Challenge {
-        let nonce = self.nonce + drawn;
+    pub(crate) fn challenge(self, salt: &str, server_nonce: &str) -> Challenge {
+        let nonce = self.nonce + server_nonce;
         let salt = STANDARD.encode(salt);
         Challenge {
             text: format!("r={nonce},s={salt},i={PASSWORD_ITERATIONS}"),
@@ -67,8 +67,8 @@ impl First {
 
 impl Challenge {
     /// Reads the client's last message, `c=BINDING,r=NONCE,p=PROOF`, and finds the device whose password has made it.
-    pub(crate) fn check(&self, last: &str, devices: &[Device]) -> Option<Proof> {
-        let (without_proof, proof) = last.rsplit_once(",p=")?;
+    pub(crate) fn verify(&self, message: &str, devices: &[Device]) -> Option<Proof> {
+        let (without_proof, proof) = message.rsplit_once(",p=")?;
         let header = STANDARD.encode(&self.gs2_header);
         let expected = format!("c={header},r={}", self.nonce);
         let rest = without_proof.strip_prefix(&expected)?;
@@ -79,7 +79,7 @@ impl Challenge {
         let auth_message = format!("{},{},{without_proof}", self.client_first_bare, self.text);
         // ClientKey = ClientProof XOR HMAC(StoredKey, AuthMessage) (RFC 5802, section 3).
         devices.iter().find_map(|device| {
-            let stored = Hash::stored(&device.key_hash)?;
+            let stored = Hash::from_stored(&device.key_hash)?;
             let mut key = hmac_sha256(stored.as_bytes(), auth_message.as_bytes());
             for (byte, proof) in key.iter_mut().zip(proof) {
                 *byte ^= proof;
@@ -89,7 +89,7 @@ impl Challenge {
                 Proof {
                     device: device.device,
                     key,
-                    answer: format!("v={}", STANDARD.encode(signature)),
+                    server_final: format!("v={}", STANDARD.encode(signature)),
                 }
             })
         })
@@ -107,7 +107,7 @@ mod tests {
     const USER: &str = "+4915100000001";
 
     fn device(device: u32, password: &str) -> Device {
-        let keys = PasswordKeys::of(USER, password);
+        let keys = PasswordKeys::derive(USER, password);
         Device {
             device,
             key_hash: Hash::of(&keys.client).as_bytes().to_vec().into(),
@@ -117,14 +117,14 @@ mod tests {
     }
 
     /// What a client answers that knows this password.
-    fn answer(challenge: &Challenge, password: &str) -> String {
-        let keys = PasswordKeys::of(USER, password);
+    fn client_final(challenge: &Challenge, password: &str) -> String {
+        let keys = PasswordKeys::derive(USER, password);
         let without_proof = format!("c=biws,r={}", challenge.nonce);
-        let said = format!(
+        let auth_message = format!(
             "{},{},{without_proof}",
             challenge.client_first_bare, challenge.text
         );
-        let signature = hmac_sha256(Hash::of(&keys.client).as_bytes(), said.as_bytes());
+        let signature = hmac_sha256(Hash::of(&keys.client).as_bytes(), auth_message.as_bytes());
         let proof = std::iter::zip(keys.client, signature).map(|(key, sign)| key ^ sign);
         let proof = STANDARD.encode(proof.collect::<Vec<u8>>());
         format!("{without_proof},p={proof}")
@@ -132,30 +132,34 @@ mod tests {
 
     /// Goal: a client is the device whose password it knows, and no other.
     #[test]
-    fn a_proof_finds_its_device() {
-        let first = First::read(&format!("n,,n={USER},r=abc")).unwrap();
+    fn proof_identifies_device() {
+        let first = ClientFirst::parse(&format!("n,,n={USER},r=abc")).unwrap();
         assert_eq!(first.user, USER);
         let challenge = first.challenge(USER, "def");
         assert!(challenge.text.starts_with("r=abcdef,s=") && challenge.text.ends_with(",i=4096"));
         let devices = [device(3, "one"), device(7, "two")];
-        let found = |last: &str| challenge.check(last, &devices).map(|proof| proof.device);
-        assert_eq!(found(&answer(&challenge, "two")), Some(7));
-        assert_eq!(found(&answer(&challenge, "three")), None);
-        let right = answer(&challenge, "one");
-        let proof = challenge.check(&right, &devices).unwrap();
-        assert_eq!(proof.key, PasswordKeys::of(USER, "one").client);
-        for broken in [
-            right.replace("abcdef", "abcdeg"),
-            right.replace("biws", "eSws"),
-            right.replace(",p=", ""),
+        let matched_device = |message: &str| {
+            challenge
+                .verify(message, &devices)
+                .map(|proof| proof.device)
+        };
+        assert_eq!(matched_device(&client_final(&challenge, "two")), Some(7));
+        assert_eq!(matched_device(&client_final(&challenge, "three")), None);
+        let valid = client_final(&challenge, "one");
+        let proof = challenge.verify(&valid, &devices).unwrap();
+        assert_eq!(proof.key, PasswordKeys::derive(USER, "one").client);
+        for invalid in [
+            valid.replace("abcdef", "abcdeg"),
+            valid.replace("biws", "eSws"),
+            valid.replace(",p=", ""),
             String::new(),
         ] {
-            assert_eq!(found(&broken), None, "{broken}");
+            assert_eq!(matched_device(&invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn other_first_messages_are_rejected() {
+    fn rejects_unsupported_first_messages() {
         let with_binding = "p=tls-exporter,,n=ann,r=abc";
         for text in [
             with_binding,
@@ -165,8 +169,11 @@ mod tests {
             "",
             "n,,m=x,n=a,r=b",
         ] {
-            assert_eq!(First::read(text), None, "{text}");
+            assert_eq!(ClientFirst::parse(text), None, "{text}");
         }
-        assert_eq!(First::read("y,a=ann,n=a=2Cb,r=c").unwrap().user, "a,b");
+        assert_eq!(
+            ClientFirst::parse("y,a=ann,n=a=2Cb,r=c").unwrap().user,
+            "a,b"
+        );
     }
 }

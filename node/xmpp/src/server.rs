@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::ws::WebSocket;
 use roost_cluster::listener::{Connection, Listener};
-use roost_messaging::service_handle::Gate;
+use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::HELLO_TIMEOUT;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -12,16 +12,16 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 use crate::context::Xmpp;
-use crate::stream::{Resumable, Stream};
-use crate::stream_error::End;
-use crate::transport::{Tcp, Wire};
+use crate::stream::{ResumableStreams, Stream};
+use crate::stream_error::CloseReason;
+use crate::transport::{TcpTransport, Transport};
 use crate::xml::{Element, Item};
 use crate::{login, ns, transport};
 
 /// All connections of XMPP clients to one node.
 pub struct XmppServer {
     xmpp: Arc<Xmpp>,
-    resumable: Arc<Resumable>,
+    resumable: Arc<ResumableStreams>,
 }
 
 /// When connections over TCP are encrypted.
@@ -39,9 +39,9 @@ pub enum Encryption {
 
 impl XmppServer {
     /// Creates a server that opens its sessions through `gate`.
-    pub fn new(gate: Arc<Gate>) -> Arc<Self> {
+    pub fn new(services: Arc<ServiceHandle>) -> Arc<Self> {
         Arc::new(Self {
-            xmpp: Arc::new(Xmpp { gate }),
+            xmpp: Arc::new(Xmpp { services }),
             resumable: Arc::default(),
         })
     }
@@ -53,155 +53,186 @@ impl XmppServer {
 
     /// Serves a port until the node stops.
     pub async fn serve(self: Arc<Self>, listener: Listener, encryption: Encryption) {
-        let (connections, stopped) = (TaskTracker::new(), self.xmpp.gate.context.shutdown.clone());
+        let (connections, shutdown) = (
+            TaskTracker::new(),
+            self.xmpp.services.context.shutdown.clone(),
+        );
         let serve = move |stream, permit| {
-            let (own, encryption) = (Arc::clone(&self), encryption.clone());
+            let (server, encryption) = (Arc::clone(&self), encryption.clone());
             async move {
                 let connection = Connection::new(&permit);
                 match &encryption {
-                    Encryption::Direct(tls) => own.encrypted(stream, tls, &connection).await,
-                    Encryption::Required(tls) => own.plain(stream, tls, true, &connection).await,
-                    Encryption::Offered(tls) => own.plain(stream, tls, false, &connection).await,
+                    Encryption::Direct(tls) => server.serve_tls(stream, tls, &connection).await,
+                    Encryption::Required(tls) => {
+                        server.serve_plaintext(stream, tls, true, &connection).await
+                    }
+                    Encryption::Offered(tls) => {
+                        server
+                            .serve_plaintext(stream, tls, false, &connection)
+                            .await
+                    }
                     Encryption::Terminated => {
-                        Box::pin(own.converse(Tcp::new(stream), &connection, None)).await;
+                        Box::pin(server.serve_connection(
+                            TcpTransport::new(stream),
+                            &connection,
+                            None,
+                        ))
+                        .await;
                     }
                 }
             }
         };
-        listener.accept(connections.clone(), stopped, serve).await;
+        listener.accept(connections.clone(), shutdown, serve).await;
         connections.close();
         connections.wait().await;
     }
 
     /// Serves a WebSocket (RFC 7395).
-    pub async fn serve_web(self: Arc<Self>, socket: WebSocket, connection: Connection) {
-        let wire = transport::Web::new(socket);
-        Box::pin(self.converse(wire, &connection, None)).await;
+    pub async fn serve_websocket(self: Arc<Self>, socket: WebSocket, connection: Connection) {
+        let transport = transport::WebSocketTransport::new(socket);
+        Box::pin(self.serve_connection(transport, &connection, None)).await;
     }
 
-    async fn encrypted(&self, stream: TcpStream, tls: &TlsAcceptor, connection: &Connection) {
+    async fn serve_tls(&self, stream: TcpStream, tls: &TlsAcceptor, connection: &Connection) {
         match tls.accept(stream).await {
             // Boxed, because it is moved from here into other futures, each of which would have room for it.
             Ok(stream) => {
-                let wire = Tcp::new(Box::new(stream));
-                Box::pin(self.converse(wire, connection, None)).await;
+                let transport = TcpTransport::new(Box::new(stream));
+                Box::pin(self.serve_connection(transport, connection, None)).await;
             }
             Err(error) => tracing::debug!(%error, "a TLS handshake failed"),
         }
     }
 
     /// Serves a connection that is not encrypted yet.
-    async fn plain(
+    async fn serve_plaintext(
         &self,
         stream: TcpStream,
         tls: &TlsAcceptor,
         needs_tls: bool,
         connection: &Connection,
     ) {
-        let mut wire = Tcp::new(stream);
-        let first = match self.offer_tls(&mut wire, needs_tls).await {
+        let mut transport = TcpTransport::new(stream);
+        let first = match self.offer_tls(&mut transport, needs_tls).await {
             Ok(first) => first,
-            Err(end) => return self.finish(&mut wire, end).await,
+            Err(reason) => return self.close_stream(&mut transport, reason).await,
         };
         if !first.is(ns::TLS, "starttls") {
-            return Box::pin(self.converse(wire, connection, Some(first))).await;
+            return Box::pin(self.serve_connection(transport, connection, Some(first))).await;
         }
-        wire.put(&Element::new(ns::TLS, "proceed"));
-        if wire.flush().await.is_err() {
+        transport.write_element(&Element::new(ns::TLS, "proceed"));
+        if transport.flush().await.is_err() {
             return;
         }
         // Bytes behind the request would be read as if they had been encrypted.
-        if let Some(stream) = wire.into_stream() {
-            Box::pin(self.encrypted(stream, tls, connection)).await;
+        if let Some(stream) = transport.into_stream() {
+            Box::pin(self.serve_tls(stream, tls, connection)).await;
         }
     }
 
     /// Offers TLS, and returns the first element of the client. With `needs_tls` nothing else is offered or accepted.
-    async fn offer_tls(&self, wire: &mut impl Wire, needs_tls: bool) -> Result<Element, End> {
+    async fn offer_tls(
+        &self,
+        transport: &mut impl Transport,
+        needs_tls: bool,
+    ) -> Result<Element, CloseReason> {
         let offer = Element::new(ns::TLS, "starttls");
         let features = if needs_tls {
-            vec![offer.holding(Element::new(ns::TLS, "required"))]
+            vec![offer.with_child(Element::new(ns::TLS, "required"))]
         } else {
             vec![offer, login::mechanisms()]
         };
-        login::begin(&self.xmpp, wire, features).await?;
-        match wire.next(true).await? {
+        login::offer_features(&self.xmpp, transport, features).await?;
+        match transport.next(true).await? {
             Item::Element(element) if !needs_tls || element.is(ns::TLS, "starttls") => Ok(element),
-            Item::End => Err(End::Closed),
-            _ => Err(End::error("policy-violation", "this server needs STARTTLS")),
+            Item::End => Err(CloseReason::Closed),
+            _ => Err(CloseReason::error(
+                "policy-violation",
+                "this server needs STARTTLS",
+            )),
         }
     }
 
     /// Serves a connection until it ends. `first` is the client's first element after the features, if it has come already.
-    async fn converse(&self, mut wire: impl Wire, connection: &Connection, first: Option<Element>) {
-        let opening = Box::pin(self.open(&mut wire, connection, first));
-        let slow = |_| Err(End::error("connection-timeout", "the login took too long"));
+    async fn serve_connection(
+        &self,
+        mut transport: impl Transport,
+        connection: &Connection,
+        first: Option<Element>,
+    ) {
+        let opening = Box::pin(self.open_stream(&mut transport, connection, first));
+        let timed_out = |_| {
+            Err(CloseReason::error(
+                "connection-timeout",
+                "the login took too long",
+            ))
+        };
         let opened = timeout(HELLO_TIMEOUT, opening).await;
-        match opened.unwrap_or_else(slow) {
+        match opened.unwrap_or_else(timed_out) {
             Ok(mut stream) => {
                 // The session of a resumed stream has pinned only its first connection.
                 let _pinned = connection.pin();
-                let end = Box::pin(stream.serve(&mut wire)).await;
-                if end == End::Lost {
-                    return stream.lose();
+                let reason = Box::pin(stream.serve(&mut transport)).await;
+                if reason == CloseReason::ConnectionLost {
+                    return stream.detach();
                 }
-                if end == End::Closed {
+                if reason == CloseReason::Closed {
                     // A message without an answer is not acknowledged, and the client sends it again.
-                    drop(stream.handle_rest(&mut wire).await);
+                    drop(stream.drain_pending(&mut transport).await);
                 }
                 // The client's next stream finds what this one has noted.
-                stream.write_notes().await;
-                self.finish(&mut wire, end).await;
+                stream.save_notes().await;
+                self.close_stream(&mut transport, reason).await;
                 stream.close().await;
             }
-            Err(end) => self.finish(&mut wire, end).await,
+            Err(reason) => self.close_stream(&mut transport, reason).await,
         }
     }
 
     /// Logs a client in. Then opens its stream, or resumes one whose connection broke.
-    async fn open(
+    async fn open_stream(
         &self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         connection: &Connection,
         first: Option<Element>,
-    ) -> Result<Box<Stream>, End> {
-        let login = login::log_in(&self.xmpp, wire, connection, first).await?;
+    ) -> Result<Box<Stream>, CloseReason> {
+        let login = login::log_in(&self.xmpp, transport, connection, first).await?;
         loop {
-            let asked = login::element(wire).await?;
-            if !asked.is(ns::ACKS, "resume") {
-                login::bind(&self.xmpp, wire, &login.identity, &asked)?;
+            let request = login::next_element(transport).await?;
+            if !request.is(ns::SM, "resume") {
+                login::bind(&self.xmpp, transport, &login.identity, &request)?;
                 return Stream::open(&self.xmpp, &self.resumable, login, connection);
             }
-            let id = asked.attribute("previd").unwrap_or_default();
+            let id = request.attribute("previd").unwrap_or_default();
             if let Some(mut stream) = self.resumable.take(id, &login.identity).await {
-                if stream.resume(wire, &asked).await? {
+                if stream.resume(transport, &request).await? {
                     return Ok(stream);
                 }
                 tokio::spawn(stream.close());
             }
             // The client binds a resource instead, and gets everything again that it has not acknowledged.
-            let why = Element::new(ns::STANZA_ERRORS, "item-not-found");
-            wire.put(&Element::new(ns::ACKS, "failed").holding(why));
+            let condition = Element::new(ns::STANZA_ERRORS, "item-not-found");
+            transport.write_element(&Element::new(ns::SM, "failed").with_child(condition));
         }
     }
 
     /// Tells the client why the stream ends.
-    async fn finish(&self, wire: &mut impl Wire, end: End) {
-        tracing::debug!(?end, "a stream ends");
-        if end == End::Lost {
+    async fn close_stream(&self, transport: &mut impl Transport, reason: CloseReason) {
+        tracing::debug!(?reason, "a stream ends");
+        if reason == CloseReason::ConnectionLost {
             return;
         }
-        if !wire.has_begun() {
-            wire.begin(self.xmpp.header());
+        if !transport.has_sent_header() {
+            transport.write_header(self.xmpp.stream_header());
         }
-        if let End::Error(condition, text) = end {
-            let text = Element::new(ns::STREAM_ERRORS, "text").saying(text);
+        if let CloseReason::Error(condition, text) = reason {
+            let text = Element::new(ns::STREAM_ERRORS, "text").with_text(text);
             let condition = Element::new(ns::STREAM_ERRORS, condition);
             let error = Element::new(ns::STREAMS, "error");
-            wire.put(&error.holding(condition).holding(text));
+            transport.write_element(&error.with_child(condition).with_child(text));
         }
-        wire.end();
+        transport.write_close();
         // A client that does not read learns nothing.
-        let _ = wire.flush().await;
+        let _ = transport.flush().await;
     }
 }

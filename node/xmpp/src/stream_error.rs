@@ -2,31 +2,31 @@
 
 use roost_proto::v1::{Code, Error};
 
-use crate::transport::Broken;
+use crate::transport::ReadError;
 use crate::xml;
 
 /// The reason, as the client learns it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum CloseReason {
     /// The connection broke.
-    Lost,
+    ConnectionLost,
     /// The client has ended the stream.
     Closed,
     /// The server ends the stream with this error (RFC 6120, section 4.9.3).
     Error(&'static str, String),
 }
 
-impl End {
+impl CloseReason {
     pub(crate) fn error(condition: &'static str, text: impl Into<String>) -> Self {
         Self::Error(condition, text.into())
     }
 }
 
-impl From<Broken> for End {
-    fn from(broken: Broken) -> Self {
-        let error = match broken {
-            Broken::Connection => return Self::Lost,
-            Broken::Xml(error) => error,
+impl From<ReadError> for CloseReason {
+    fn from(read_error: ReadError) -> Self {
+        let error = match read_error {
+            ReadError::Connection => return Self::ConnectionLost,
+            ReadError::Xml(error) => error,
         };
         let condition = match error {
             xml::Error::Malformed => "not-well-formed",
@@ -38,7 +38,7 @@ impl From<Broken> for End {
 }
 
 /// Ends the stream with the reason why the cluster does not serve the device.
-impl From<Error> for End {
+impl From<Error> for CloseReason {
     fn from(error: Error) -> Self {
         let condition = match error.code() {
             Code::Displaced => "conflict",

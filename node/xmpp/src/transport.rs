@@ -21,84 +21,84 @@ use crate::xml::{Element, Item, Reader};
 use crate::{ns, xml};
 
 /// Bytes of an element before the login: names, a password.
-pub(crate) const STRANGER_BYTES_MAX: usize = 8 * 1024;
+pub(crate) const PRE_AUTH_BYTES_MAX: usize = 8 * 1024;
 
 /// Bytes that may wait for a client that does not read. Beyond it no requests are read from the client, and no
 /// messages are added.
 const OUTPUT_BYTES_MAX: usize = 256 * 1024;
 
 /// Time limit for the last bytes to a client.
-const FLUSH_WITHIN: Duration = Duration::from_secs(5);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why nothing more can be read.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Broken {
+pub(crate) enum ReadError {
     /// The connection broke.
     Connection,
     /// The client sent something that is not XMPP.
     Xml(xml::Error),
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for ReadError {
     fn from(_: io::Error) -> Self {
         Self::Connection
     }
 }
 
-impl From<xml::Error> for Broken {
+impl From<xml::Error> for ReadError {
     fn from(error: xml::Error) -> Self {
         Self::Xml(error)
     }
 }
 
 /// A client's connection.
-pub(crate) trait Wire: Send {
+pub(crate) trait Transport: Send {
     /// Returns the next item from the client, and meanwhile writes what was put. Without `reads` it only writes, and never
     /// returns an item. Cancel-safe.
-    fn next(&mut self, reads: bool) -> impl Future<Output = Result<Item, Broken>> + Send;
+    fn next(&mut self, should_read: bool) -> impl Future<Output = Result<Item, ReadError>> + Send;
 
     /// Queues the server's header, which has these attributes.
-    fn begin(&mut self, header: Element);
+    fn write_header(&mut self, header: Element);
 
     /// Whether the server's header was queued.
-    fn has_begun(&self) -> bool;
+    fn has_sent_header(&self) -> bool;
 
     /// Queues an element. Returns its size in bytes.
-    fn put(&mut self, element: &Element) -> usize;
+    fn write_element(&mut self, element: &Element) -> usize;
 
     /// Whether few enough bytes wait for the client. Otherwise nothing is read from it.
-    fn has_room(&self) -> bool;
+    fn has_capacity(&self) -> bool;
 
     /// Expects a new stream on the same connection, whose elements have at most so many bytes.
     fn restart(&mut self, bytes_max: usize);
 
     /// Queues the end of the stream.
-    fn end(&mut self);
+    fn write_close(&mut self);
 
     /// Writes everything that was put.
     fn flush(&mut self) -> impl Future<Output = io::Result<()>> + Send;
 }
 
 /// A TCP connection, encrypted or not.
-pub(crate) struct Tcp<S> {
+pub(crate) struct TcpTransport<S> {
     stream: S,
     reader: Reader,
     input: BytesMut,
     output: BytesMut,
-    has_begun: bool,
+    has_sent_header: bool,
     /// Whether bytes were written since the last flush.
     is_flushed: bool,
     keep_alive_at: Instant,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Tcp<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> TcpTransport<S> {
     pub(crate) fn new(stream: S) -> Self {
         Self {
             stream,
-            reader: Reader::of_stream(STRANGER_BYTES_MAX),
+            reader: Reader::for_stream(PRE_AUTH_BYTES_MAX),
             input: BytesMut::new(),
             output: BytesMut::new(),
-            has_begun: false,
+            has_sent_header: false,
             is_flushed: true,
             keep_alive_at: Instant::now() + KEEP_ALIVE_INTERVAL,
         }
@@ -106,8 +106,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Tcp<S> {
 
     /// The bare connection; `None` if bytes from the client are left, except line breaks.
     pub(crate) fn into_stream(self) -> Option<S> {
-        let is_read = self.input.iter().all(u8::is_ascii_whitespace);
-        is_read.then_some(self.stream)
+        let is_drained = self.input.iter().all(u8::is_ascii_whitespace);
+        is_drained.then_some(self.stream)
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -141,10 +141,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Tcp<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Wire for Tcp<S> {
-    async fn next(&mut self, reads: bool) -> Result<Item, Broken> {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Transport for TcpTransport<S> {
+    async fn next(&mut self, should_read: bool) -> Result<Item, ReadError> {
         loop {
-            if reads && self.has_room() && !self.input.is_empty() {
+            if should_read && self.has_capacity() && !self.input.is_empty() {
                 if let Some(item) = self.reader.next(&mut self.input)? {
                     return Ok(item);
                 }
@@ -155,7 +155,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Wire for Tcp<S> {
                 if let Poll::Ready(Err(error)) = self.poll_flush(cx) {
                     return Poll::Ready(Err(error));
                 }
-                match reads && self.has_room() {
+                match should_read && self.has_capacity() {
                     true if self.input.is_empty() => self.poll_read(cx),
                     true => Poll::Ready(Ok(())),
                     false => Poll::Pending,
@@ -165,7 +165,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Wire for Tcp<S> {
                 Ok(read) => read?,
                 Err(_) => {
                     self.keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
-                    if self.has_begun && self.output.is_empty() {
+                    if self.has_sent_header && self.output.is_empty() {
                         self.output.extend_from_slice(b" ");
                     }
                 }
@@ -173,28 +173,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Wire for Tcp<S> {
         }
     }
 
-    fn begin(&mut self, header: Element) {
-        self.has_begun = true;
+    fn write_header(&mut self, header: Element) {
+        self.has_sent_header = true;
         let mut text = String::from("<?xml version='1.0'?>");
         header.write("", &mut text);
         // The header is the begin of an element whose content follows.
-        let begin = text.trim_end_matches("/>");
-        self.output.extend_from_slice(begin.as_bytes());
+        let start_tag = text.trim_end_matches("/>");
+        self.output.extend_from_slice(start_tag.as_bytes());
         self.output.extend_from_slice(b" xmlns='jabber:client'>");
     }
 
-    fn has_begun(&self) -> bool {
-        self.has_begun
+    fn has_sent_header(&self) -> bool {
+        self.has_sent_header
     }
 
-    fn put(&mut self, element: &Element) -> usize {
+    fn write_element(&mut self, element: &Element) -> usize {
         let mut text = String::new();
         element.write(ns::CLIENT, &mut text);
         self.output.extend_from_slice(text.as_bytes());
         text.len()
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.output.len() < OUTPUT_BYTES_MAX
     }
 
@@ -202,35 +202,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Wire for Tcp<S> {
         self.reader.restart(bytes_max);
     }
 
-    fn end(&mut self) {
+    fn write_close(&mut self) {
         self.output.extend_from_slice(b"</stream:stream>");
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        timeout(FLUSH_WITHIN, poll_fn(|cx| self.poll_flush(cx))).await?
+        timeout(FLUSH_TIMEOUT, poll_fn(|cx| self.poll_flush(cx))).await?
     }
 }
 
 /// A WebSocket. Each frame holds one element.
-pub(crate) struct Web {
+pub(crate) struct WebSocketTransport {
     socket: WebSocket,
     bytes_max: usize,
     output: VecDeque<Utf8Bytes>,
     output_bytes: usize,
-    has_begun: bool,
+    has_sent_header: bool,
     is_flushed: bool,
     keep_alive_at: Instant,
     is_ping_due: bool,
 }
 
-impl Web {
+impl WebSocketTransport {
     pub(crate) fn new(socket: WebSocket) -> Self {
         Self {
             socket,
-            bytes_max: STRANGER_BYTES_MAX,
+            bytes_max: PRE_AUTH_BYTES_MAX,
             output: VecDeque::new(),
             output_bytes: 0,
-            has_begun: false,
+            has_sent_header: false,
             is_flushed: true,
             keep_alive_at: Instant::now() + KEEP_ALIVE_INTERVAL,
             is_ping_due: false,
@@ -262,7 +262,7 @@ impl Web {
         Poll::Ready(Ok(()))
     }
 
-    fn read(&self, text: &str) -> Result<Item, xml::Error> {
+    fn parse_frame(&self, text: &str) -> Result<Item, xml::Error> {
         let element = xml::parse(text, self.bytes_max)?;
         Ok(if element.is(ns::FRAMING, "open") {
             Item::Header(element)
@@ -274,15 +274,15 @@ impl Web {
     }
 }
 
-impl Wire for Web {
-    async fn next(&mut self, reads: bool) -> Result<Item, Broken> {
+impl Transport for WebSocketTransport {
+    async fn next(&mut self, should_read: bool) -> Result<Item, ReadError> {
         loop {
             let keep_alive_at = self.keep_alive_at;
             let message = poll_fn(|cx| {
                 if let Poll::Ready(Err(error)) = self.poll_flush(cx) {
                     return Poll::Ready(Err(error));
                 }
-                if reads && self.has_room() {
+                if should_read && self.has_capacity() {
                     let message = ready!(Pin::new(&mut self.socket).poll_next(cx));
                     Poll::Ready(message.transpose().map_err(io::Error::other))
                 } else {
@@ -295,25 +295,25 @@ impl Wire for Web {
                 continue;
             };
             match message? {
-                Some(Message::Text(text)) => return Ok(self.read(&text)?),
+                Some(Message::Text(text)) => return Ok(self.parse_frame(&text)?),
                 Some(Message::Binary(_)) => return Err(xml::Error::Malformed.into()),
                 // The library answers pings.
                 Some(Message::Ping(_) | Message::Pong(_)) => {}
-                Some(Message::Close(_)) | None => return Err(Broken::Connection),
+                Some(Message::Close(_)) | None => return Err(ReadError::Connection),
             }
         }
     }
 
-    fn begin(&mut self, header: Element) {
-        self.has_begun = true;
-        self.put(&header.renamed(ns::FRAMING, "open"));
+    fn write_header(&mut self, header: Element) {
+        self.has_sent_header = true;
+        self.write_element(&header.renamed(ns::FRAMING, "open"));
     }
 
-    fn has_begun(&self) -> bool {
-        self.has_begun
+    fn has_sent_header(&self) -> bool {
+        self.has_sent_header
     }
 
-    fn put(&mut self, element: &Element) -> usize {
+    fn write_element(&mut self, element: &Element) -> usize {
         let text = element.to_xml();
         let bytes = text.len();
         self.output_bytes += bytes;
@@ -321,7 +321,7 @@ impl Wire for Web {
         bytes
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.output_bytes < OUTPUT_BYTES_MAX
     }
 
@@ -329,12 +329,12 @@ impl Wire for Web {
         self.bytes_max = bytes_max;
     }
 
-    fn end(&mut self) {
-        self.put(&Element::new(ns::FRAMING, "close"));
+    fn write_close(&mut self) {
+        self.write_element(&Element::new(ns::FRAMING, "close"));
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        timeout(FLUSH_WITHIN, poll_fn(|cx| self.poll_flush(cx))).await?
+        timeout(FLUSH_TIMEOUT, poll_fn(|cx| self.poll_flush(cx))).await?
     }
 }
 
@@ -365,20 +365,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_idle_tcp_stream_gets_whitespace() {
+    async fn idle_tcp_stream_sends_whitespace() {
         let (client, server) = duplex(1024);
-        let mut wire = Tcp::new(server);
-        wire.begin(Element::new(ns::STREAMS, "stream"));
-        tokio::spawn(async move { drop(wire.next(true).await) });
+        let mut transport = TcpTransport::new(server);
+        transport.write_header(Element::new(ns::STREAMS, "stream"));
+        tokio::spawn(async move { drop(transport.next(true).await) });
         expect_keepalives(client, b" ").await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_idle_websocket_gets_pings() {
+    async fn idle_websocket_sends_pings() {
         const PING_FRAME: [u8; 2] = [0x89, 0];
         let (mut client, server) = duplex(1024);
         let routes = axum::Router::new().fallback(async |upgrade: WebSocketUpgrade| {
-            upgrade.on_upgrade(async |socket| drop(Web::new(socket).next(true).await))
+            upgrade
+                .on_upgrade(async |socket| drop(WebSocketTransport::new(socket).next(true).await))
         });
         let service = TowerToHyperService::new(routes);
         let serving = Builder::new().serve_connection(TokioIo::new(server), service);

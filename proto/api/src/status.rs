@@ -46,10 +46,10 @@ pub fn with_error(code: Code, error: &Error) -> Status {
 
 /// The error in a status. `None` if the status comes from other software or from a broken connection.
 #[must_use]
-pub fn error_in(status: &Status) -> Option<Error> {
+pub fn decode_error(status: &Status) -> Option<Error> {
     let details = Details::decode(status.details()).ok()?.details;
-    let own = |detail: &&Any| detail.type_url == ERROR_TYPE;
-    Error::decode(&details.iter().find(own)?.value[..]).ok()
+    let is_roost_error = |detail: &&Any| detail.type_url == ERROR_TYPE;
+    Error::decode(&details.iter().find(is_roost_error)?.value[..]).ok()
 }
 
 /// Whether the status comes from a server's decoder: the client has sent a frame that is too large or cannot be
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_comes_back_whole_from_its_status() {
+    fn error_round_trips_through_status() {
         let error = Error {
             code: crate::v1::Code::Overloaded.into(),
             message: "too much".to_owned(),
@@ -77,7 +77,10 @@ mod tests {
             (status.code(), status.message()),
             (Code::Unavailable, "too much")
         );
-        assert_eq!(error_in(&status), Some(error));
-        assert_eq!(error_in(&Status::unavailable("a broken connection")), None);
+        assert_eq!(decode_error(&status), Some(error));
+        assert_eq!(
+            decode_error(&Status::unavailable("a broken connection")),
+            None
+        );
     }
 }

@@ -3,14 +3,14 @@
 use anyhow::Result;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
-use crate::load::job::{OPENING_AT_A_TIME, Start, Tasks, server};
+use crate::load::job::{OPEN_CONCURRENCY, Start, Tasks, server};
 use crate::users::Users;
 use crate::wire::{Protocol, Wire};
 
 pub(super) async fn open(protocol: Protocol, servers: &[String], users: Users) -> Result<Start> {
     let wires: Vec<Wire> = stream::iter(users.iter())
-        .map(|user| Wire::receiver(protocol, server(servers, user), user))
-        .buffer_unordered(OPENING_AT_A_TIME)
+        .map(|user| Wire::open_receiver(protocol, server(servers, user), user))
+        .buffer_unordered(OPEN_CONCURRENCY)
         .try_collect()
         .await?;
     Ok(Box::new(move |tasks: &mut Tasks| {

@@ -10,7 +10,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::load::job::{Pace, Pairs, Start, Tasks, server};
 use crate::load::pacer;
 use crate::load::recorder::Recorder;
-use crate::wire::{News, Protocol, Wire};
+use crate::wire::{Protocol, ServerEvent, Wire};
 
 pub(super) async fn open(
     protocol: Protocol,
@@ -22,29 +22,29 @@ pub(super) async fn open(
     let mut wires = Vec::new();
     for (n, (sender, receiver)) in (0..).zip(pairs.senders.iter().zip(pairs.receivers.iter())) {
         // One server further than the sender, so that a message crosses from one node to another.
-        let to = Wire::receiver(protocol, server(servers, n + 1), receiver).await?;
+        let to = Wire::open_receiver(protocol, server(servers, n + 1), receiver).await?;
         let from = Wire::open(protocol, server(servers, n), sender).await?;
         wires.push((from, to, receiver));
     }
     Ok(Box::new(move |tasks: &mut Tasks| {
         let mut paced = Vec::new();
         for (sender, receiver, to) in wires {
-            let (turns, dues) = unbounded_channel();
+            let (due_tx, due_rx) = unbounded_channel();
             let freed = match pairs.pace {
                 Pace::Window(window) => {
                     for _ in 0..window {
                         // The other end of the channel still exists, so this cannot fail.
-                        let _ = turns.send(Instant::now());
+                        let _ = due_tx.send(Instant::now());
                     }
-                    Some(turns)
+                    Some(due_tx)
                 }
                 Pace::PerSecond(_) => {
-                    paced.push(turns);
+                    paced.push(due_tx);
                     None
                 }
             };
             tasks.spawn_local(receive(receiver, freed, Rc::clone(&recorder)));
-            tasks.spawn_local(send(sender, to, dues, body_bytes, Rc::clone(&recorder)));
+            tasks.spawn_local(send(sender, to, due_rx, body_bytes, Rc::clone(&recorder)));
         }
         if let Pace::PerSecond(rate) = pairs.pace {
             pacer::start(rate, paced);
@@ -58,11 +58,11 @@ async fn receive(
     recorder: Rc<Recorder>,
 ) -> Result<()> {
     loop {
-        if let News::Delivered(body) = wire.next().await? {
-            recorder.delivered(&body)?;
-            recorder.count(1);
-            if let Some(turns) = &freed {
-                turns.send(Instant::now())?;
+        if let ServerEvent::Delivered(body) = wire.next().await? {
+            recorder.record_delivered(&body)?;
+            recorder.record_completed(1);
+            if let Some(due_tx) = &freed {
+                due_tx.send(Instant::now())?;
             }
         }
     }
@@ -72,7 +72,7 @@ async fn receive(
 async fn send(
     mut wire: Wire,
     to: u32,
-    mut dues: UnboundedReceiver<Instant>,
+    mut due_rx: UnboundedReceiver<Instant>,
     body_bytes: usize,
     recorder: Rc<Recorder>,
 ) -> Result<()> {
@@ -81,12 +81,12 @@ async fn send(
         let due = loop {
             tokio::select! {
                 biased;
-                due = dues.recv() => break due,
-                news = wire.next() => { news?; }
+                due = due_rx.recv() => break due,
+                event = wire.next() => { event?; }
             }
         };
         let Some(due) = due else { break };
-        let body = recorder.bodies.make(due, slot as u64, body_bytes);
+        let body = recorder.bodies.generate(due, slot as u64, body_bytes);
         wire.publish(slot, to, &body);
     }
     Ok(())

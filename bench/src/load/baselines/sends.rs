@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use crate::load::job::{Pace, Sends, Start, Tasks, server};
 use crate::load::recipients::Recipients;
 use crate::load::recorder::Recorder;
-use crate::wire::{News, Protocol, Wire};
+use crate::wire::{Protocol, ServerEvent, Wire};
 
 pub(super) async fn open(
     protocol: Protocol,
@@ -21,7 +21,7 @@ pub(super) async fn open(
     };
     let mut wires = Vec::new();
     for user in sends.senders.iter() {
-        wires.push(Wire::sender(protocol, server(servers, user), user).await?);
+        wires.push(Wire::open_sender(protocol, server(servers, user), user).await?);
     }
     Ok(Box::new(move |tasks: &mut Tasks| {
         let count = wires.len() as u64;
@@ -31,7 +31,7 @@ pub(super) async fn open(
                 recipients: Recipients::new(sends.recipients, sends.choice, n, count),
                 body_bytes: protocol.random_bytes(sends.body_bytes),
                 window,
-                left: sends.share(n, count),
+                remaining: sends.share(n, count),
                 recorder: Rc::clone(&recorder),
             };
             tasks.spawn_local(sender.run());
@@ -45,30 +45,31 @@ struct Sender {
     body_bytes: usize,
     window: usize,
     /// Messages that are left to send. `None`: the sender never stops.
-    left: Option<u64>,
+    remaining: Option<u64>,
     recorder: Rc<Recorder>,
 }
 
 impl Sender {
     async fn run(mut self) -> Result<()> {
-        let mut free: Vec<usize> = (0..self.window).collect();
-        let mut dues = vec![Instant::now(); self.window];
-        while self.left != Some(0) || free.len() < self.window {
-            while self.left != Some(0)
-                && let Some(slot) = free.pop()
+        let mut free_slots: Vec<usize> = (0..self.window).collect();
+        let mut due_times = vec![Instant::now(); self.window];
+        while self.remaining != Some(0) || free_slots.len() < self.window {
+            while self.remaining != Some(0)
+                && let Some(slot) = free_slots.pop()
             {
-                self.left = self.left.map(|left| left - 1);
+                self.remaining = self.remaining.map(|remaining| remaining - 1);
                 let (due, to) = (Instant::now(), self.recipients.next());
-                dues[slot] = due;
+                due_times[slot] = due;
                 let bodies = &self.recorder.bodies;
-                let body = bodies.make(due, self.recipients.state ^ slot as u64, self.body_bytes);
+                let body =
+                    bodies.generate(due, self.recipients.state ^ slot as u64, self.body_bytes);
                 self.wire.publish(slot, to, &body);
             }
-            if let News::Accepted(slot) = self.wire.next().await? {
-                let due = dues.get(slot).context("an answer to nothing")?;
-                self.recorder.accepted(*due);
-                self.recorder.count(1);
-                free.push(slot);
+            if let ServerEvent::Accepted(slot) = self.wire.next().await? {
+                let due = due_times.get(slot).context("an answer to nothing")?;
+                self.recorder.record_accepted(*due);
+                self.recorder.record_completed(1);
+                free_slots.push(slot);
             }
         }
         Ok(())

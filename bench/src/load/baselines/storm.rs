@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use crate::load::job::{Start, server};
 use crate::load::recorder::Recorder;
-use crate::load::storm::together;
+use crate::load::storm::spawn_per_user;
 use crate::users::Users;
-use crate::wire::{News, Protocol, Wire};
+use crate::wire::{Protocol, ServerEvent, Wire};
 
 pub(super) fn open(
     protocol: Protocol,
@@ -15,17 +15,17 @@ pub(super) fn open(
     messages: u64,
     recorder: Rc<Recorder>,
 ) -> Start {
-    together(users, move |user, connecting| {
-        let (at, recorder) = (server(&servers, user).to_owned(), Rc::clone(&recorder));
+    spawn_per_user(users, move |user, connecting| {
+        let (address, recorder) = (server(&servers, user).to_owned(), Rc::clone(&recorder));
         async move {
             let permit = connecting.acquire().await?;
-            let mut wire = Wire::returning(protocol, &at, user).await?;
+            let mut wire = Wire::open_with_backlog(protocol, &address, user).await?;
             drop(permit);
-            let mut left = messages;
-            while left > 0 {
-                if let News::Delivered(_) = wire.next().await? {
-                    left -= 1;
-                    recorder.count(1);
+            let mut remaining = messages;
+            while remaining > 0 {
+                if let ServerEvent::Delivered(_) = wire.next().await? {
+                    remaining -= 1;
+                    recorder.record_completed(1);
                 }
             }
             Ok(wire)

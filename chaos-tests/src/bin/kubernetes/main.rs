@@ -16,8 +16,8 @@ use anyhow::{Context as _, Error, Result, anyhow, bail, ensure};
 use clap::Parser;
 use roost_chaos_tests::checker;
 use roost_chaos_tests::history::{Device, Event, History};
-use roost_chaos_tests::test_cluster::{Certificate, Servers, until, within};
-use roost_chaos_tests::workload::{Load, Plan};
+use roost_chaos_tests::test_cluster::{Certificate, Servers, poll_until, with_timeout};
+use roost_chaos_tests::workload::{Workload, WorkloadConfig};
 use roost_client::{Credentials, Trust};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -31,11 +31,11 @@ const README: &str = "deploy/README.md";
 const NAMESPACE: &str = "roost-test";
 const USERS: u32 = 10;
 /// For one procedure, or for the first start.
-const PROCEDURE_LIMIT: Duration = Duration::from_secs(600);
+const PROCEDURE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Between the end of the load and the last delivery.
-const DRAIN_LIMIT: Duration = Duration::from_secs(120);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Load without a fault after each procedure.
-const QUIET: Duration = Duration::from_secs(5);
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 /// Begins each script of an accident: `k` is kubectl in the test's namespace, `POD` the pod that it is about.
 const PROLOGUE: &str = r#"
@@ -75,7 +75,7 @@ k delete "$POD" --grace-period=0 --force
 /// Follows deploy/README.md on the cluster that kubectl reaches, and checks the contract while pods and hosts fail.
 #[derive(Parser)]
 #[command(name = "kubernetes")]
-struct Arguments {
+struct Args {
     /// The overlays, in this order
     #[arg(
         long,
@@ -105,10 +105,10 @@ enum Procedure {
     /// The section "Maintain a host", for the host of the last pod.
     Maintenance,
     /// A script.
-    Accident(&'static str),
+    Fault(&'static str),
 }
 
-use Procedure::{Accident, Documented, Maintenance, WrongTag};
+use Procedure::{Documented, Fault, Maintenance, WrongTag};
 
 /// Each overlay's procedures, in the order of the README.
 const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
@@ -121,8 +121,8 @@ const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
             ("back to the old version", Documented("Go back")),
             ("from 5 to 3 pods", Documented("Fewer pods")),
             ("maintained host", Maintenance),
-            ("killed pod", Accident(KILL_POD)),
-            ("lost volume", Accident(LOSE_VOLUME)),
+            ("killed pod", Fault(KILL_POD)),
+            ("lost volume", Fault(LOSE_VOLUME)),
         ],
     ),
     (
@@ -130,7 +130,7 @@ const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
         &[
             ("from 3 to 5 pods", Documented("More pods")),
             ("update", Documented("Update")),
-            ("lost zone", Accident(LOSE_ZONE)),
+            ("lost zone", Fault(LOSE_ZONE)),
         ],
     ),
     ("single", &[("update", Documented("Update"))]),
@@ -138,10 +138,10 @@ const PROCEDURES: [(&str, &[(&str, Procedure)]); 3] = [
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    for (place, overlay) in (1..).zip(&arguments.overlays) {
-        let is_last = place == arguments.overlays.len();
-        if let Err(error) = test(&arguments, overlay, is_last).await {
+    let args = Args::parse();
+    for (number, overlay) in (1..).zip(&args.overlays) {
+        let is_last = number == args.overlays.len();
+        if let Err(error) = test_overlay(&args, overlay, is_last).await {
             eprintln!("{overlay}: {error:#}");
             return ExitCode::FAILURE;
         }
@@ -150,27 +150,30 @@ async fn main() -> ExitCode {
 }
 
 /// Tests one overlay in a new namespace.
-async fn test(arguments: &Arguments, overlay: &str, is_last: bool) -> Result<()> {
-    let known = PROCEDURES.iter().find(|(name, _)| *name == overlay);
-    let (_, procedures) = known.with_context(|| format!("there is no overlay {overlay}"))?;
+async fn test_overlay(args: &Args, overlay: &str, is_last: bool) -> Result<()> {
+    let entry = PROCEDURES.iter().find(|(name, _)| *name == overlay);
+    let (_, procedures) = entry.with_context(|| format!("there is no overlay {overlay}"))?;
     let mut procedures = procedures.to_vec();
     // A dead host stays dead.
-    let kills_host = is_last && arguments.kill_host.is_some();
-    procedures.extend(kills_host.then_some(("dead host", Accident(KILL_HOST))));
+    let kills_host = is_last && args.kill_host.is_some();
+    procedures.extend(kills_host.then_some(("dead host", Fault(KILL_HOST))));
 
     println!("== {overlay}");
-    let taken = kubectl(&["get", "namespace", NAMESPACE]).await;
-    ensure!(taken.is_err(), "the namespace {NAMESPACE} exists already");
-    let operator = Operator::new(arguments, overlay).await?;
-    let tested = operator.play(arguments.rate, &procedures).await;
-    if tested.is_err() {
+    let existing = kubectl(&["get", "namespace", NAMESPACE]).await;
+    ensure!(
+        existing.is_err(),
+        "the namespace {NAMESPACE} exists already"
+    );
+    let operator = Operator::new(args, overlay).await?;
+    let result = operator.run_procedures(args.rate, &procedures).await;
+    if result.is_err() {
         let pods = kubectl(&["get", "pods", "--output=wide"]).await;
         eprintln!("{}", pods.unwrap_or_else(|error| format!("{error:#}")));
     }
     // Without waiting: a pod on a dead host is never confirmed as deleted.
     let wait = format!("--wait={}", !kills_host);
     let deleted = kubectl(&["delete", "namespace", NAMESPACE, &wait]).await;
-    tested.and(deleted.map(drop))
+    result.and(deleted.map(drop))
 }
 
 /// Somebody who does what the README says, in a directory with `kustomization.yaml` and the checkout's `deploy`.
@@ -178,79 +181,80 @@ struct Operator {
     readme: String,
     directory: TempDir,
     /// Texts of the README, and what stands for them here.
-    words: Vec<(String, String)>,
+    substitutions: Vec<(String, String)>,
     kill_host: String,
 }
 
 impl Operator {
-    async fn new(arguments: &Arguments, overlay: &str) -> Result<Self> {
+    async fn new(args: &Args, overlay: &str) -> Result<Self> {
         let readme = fs::read_to_string(README).with_context(|| format!("reading {README}"))?;
         let directory = tempfile::tempdir()?;
         symlink(fs::canonicalize("deploy")?, directory.path().join("deploy"))?;
-        let words = [
+        let substitutions = [
             ("overlays/three-nodes", format!("overlays/{overlay}")),
-            ("registry.example/roost", arguments.image.clone()),
+            ("registry.example/roost", args.image.clone()),
             ("--namespace roost ", format!("--namespace {NAMESPACE} ")),
             ("namespace roost\n", format!("namespace {NAMESPACE}\n")),
         ];
-        let mut words: Vec<(String, String)> = words
+        let mut substitutions: Vec<(String, String)> = substitutions
             .into_iter()
-            .map(|(printed, here)| (printed.to_owned(), here))
+            .map(|(original, replacement)| (original.to_owned(), replacement))
             .collect();
-        words.splice(0..0, for_old_versions(&readme).await?);
+        substitutions.splice(0..0, old_version_substitution(&readme).await?);
         Ok(Self {
             readme,
             directory,
-            words,
-            kill_host: arguments.kill_host.clone().unwrap_or_default(),
+            substitutions,
+            kill_host: args.kill_host.clone().unwrap_or_default(),
         })
     }
 
     /// Creates the cluster, plays all procedures under load, and checks the history.
-    async fn play(&self, rate: f64, procedures: &[(&str, Procedure)]) -> Result<()> {
-        let made = Certificate::make(self.directory.path(), 90)?;
-        let begun = Instant::now();
-        let created = self.follow("Create the cluster", &[]);
-        within(PROCEDURE_LIMIT, "the first start", created).await??;
-        println!("ready after {:.0} s", begun.elapsed().as_secs_f64());
+    async fn run_procedures(&self, rate: f64, procedures: &[(&str, Procedure)]) -> Result<()> {
+        let generated = Certificate::generate(self.directory.path(), 90)?;
+        let start = Instant::now();
+        let created = self.follow_section("Create the cluster", &[]);
+        with_timeout(PROCEDURE_TIMEOUT, "the first start", created).await??;
+        println!("ready after {:.0} s", start.elapsed().as_secs_f64());
 
         let address = "--output=jsonpath={.spec.clusterIP}";
         let address = kubectl(&["get", "service", "roost", address]).await?;
         let address = format!("{address}:7400").parse()?;
-        let servers = Servers::new([address], Trust::File(made.certificate));
+        let servers = Servers::new([address], Trust::File(generated.certificate));
         let history = History::create(&self.directory.path().join("history.jsonl"))?;
         let mut devices = Vec::new();
         for number in 0..USERS {
             devices.push(add_account(&history, &format!("+1555{number:04}")).await?);
         }
-        let plan = Plan {
+        let plan = WorkloadConfig {
             seed: 1,
             messages: usize::MAX,
             pipeline: 16,
             clients: usize::MAX,
-            limit: Duration::from_secs(7200),
+            timeout: Duration::from_secs(7200),
         };
-        let load = Load::start(&history, &servers, &devices, plan, Some(rate));
-        sleep(QUIET).await;
+        let load = Workload::start(&history, &servers, &devices, plan, Some(rate));
+        sleep(QUIET_PERIOD).await;
         for (name, procedure) in procedures {
             let before = load.progress().accepted();
             history.record(Event::Fault {
                 what: (*name).to_owned(),
             });
-            let begun = Instant::now();
-            let played = within(PROCEDURE_LIMIT, name, self.do_(*procedure)).await;
-            played?.with_context(|| (*name).to_owned())?;
-            let took = begun.elapsed();
-            sleep(QUIET).await;
+            let start = Instant::now();
+            let result =
+                with_timeout(PROCEDURE_TIMEOUT, name, self.run_procedure(*procedure)).await;
+            result?.with_context(|| (*name).to_owned())?;
+            let elapsed = start.elapsed();
+            sleep(QUIET_PERIOD).await;
             ensure!(!load.has_failed(), "{name}: a client gave up");
             let accepted = load.progress().accepted() - before;
             ensure!(accepted > 0, "{name}: no message was accepted");
             println!(
                 "{name}: {:.0} s, {accepted} messages accepted",
-                took.as_secs_f64()
+                elapsed.as_secs_f64()
             );
         }
-        let totals = load.finish(DRAIN_LIMIT).await?;
+        let totals = load.finish(DRAIN_TIMEOUT).await?;
         let violations = checker::check(&history.records()?);
         for violation in &violations {
             eprintln!("{violation}");
@@ -267,15 +271,15 @@ impl Operator {
         Ok(())
     }
 
-    async fn do_(&self, procedure: Procedure) -> Result<()> {
+    async fn run_procedure(&self, procedure: Procedure) -> Result<()> {
         match procedure {
             Documented(title @ ("Update" | "Go back")) => {
-                one_at_a_time(self.follow(title, &[])).await??;
+                check_rolling(self.follow_section(title, &[])).await??;
             }
-            Documented(title) => self.follow(title, &[]).await?,
+            Documented(title) => self.follow_section(title, &[]).await?,
             WrongTag => {
                 let mistyped = [("\"2\"", "\"mistyped\""), ("=30m", "=60s")];
-                let updated = one_at_a_time(self.follow("Update", &mistyped)).await?;
+                let updated = check_rolling(self.follow_section("Update", &mistyped)).await?;
                 ensure!(updated.is_err(), "pods run with a tag that does not exist");
                 // The cluster stays as it is until the operator goes back.
                 return Ok(());
@@ -283,23 +287,24 @@ impl Operator {
             Maintenance => {
                 const HOST: &str = "--output=jsonpath={.items[-1:].spec.nodeName}";
                 let host = kubectl(&["get", "pods", HOST]).await?;
-                self.follow("Maintain a host", &[("HOST", &host)]).await?;
+                self.follow_section("Maintain a host", &[("HOST", &host)])
+                    .await?;
             }
-            Accident(script) => drop(self.run(&format!("{PROLOGUE}{script}")).await?),
+            Fault(script) => drop(self.run_script(&format!("{PROLOGUE}{script}")).await?),
         }
-        self.is_whole().await
+        self.wait_healthy().await
     }
 
     /// Does what a section of the README says, with these changes.
-    async fn follow(&self, title: &str, changes: &[(&str, &str)]) -> Result<()> {
-        let adapt = |printed: &str| {
-            let words = self.words.iter().map(|(from, to)| (&**from, &**to));
-            let words = words.chain(changes.iter().copied());
-            words.fold(printed.to_owned(), |text, (from, to)| {
+    async fn follow_section(&self, title: &str, changes: &[(&str, &str)]) -> Result<()> {
+        let adapt = |original: &str| {
+            let substitutions = self.substitutions.iter().map(|(from, to)| (&**from, &**to));
+            let substitutions = substitutions.chain(changes.iter().copied());
+            substitutions.fold(original.to_owned(), |text, (from, to)| {
                 text.replace(from, to)
             })
         };
-        for step in readme::section(&self.readme, title)? {
+        for step in readme::parse_section(&self.readme, title)? {
             match step {
                 Step::Write(change) => {
                     let file = self.directory.path().join("kustomization.yaml");
@@ -308,38 +313,38 @@ impl Operator {
                 }
                 Step::Run(commands) => {
                     let commands = adapt(&commands);
-                    let done = self.run(&format!("set -e\n{commands}")).await;
-                    done.with_context(|| format!("{title}:\n{commands}"))?;
+                    let result = self.run_script(&format!("set -e\n{commands}")).await;
+                    result.with_context(|| format!("{title}:\n{commands}"))?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn run(&self, script: &str) -> Result<String> {
+    async fn run_script(&self, script: &str) -> Result<String> {
         let mut shell = Command::new("sh");
         shell
             .args(["-c", script])
             .current_dir(self.directory.path())
             .env("KILL_HOST", &self.kill_host);
-        finish(&mut shell).await
+        run_command(&mut shell).await
     }
 
     /// Waits until as many pods are ready as the operator has written down, and the copies of each shard are in different zones.
-    async fn is_whole(&self) -> Result<()> {
+    async fn wait_healthy(&self) -> Result<()> {
         let file = fs::read_to_string(self.directory.path().join("kustomization.yaml"))?;
         let count = file
             .lines()
             .find_map(|line| line.trim().strip_prefix("count: "));
         let count: usize = count.context("the number of pods")?.parse()?;
-        until(PROCEDURE_LIMIT, "every pod ready", async || {
-            let (ready, all) = pods().await?;
+        poll_until(PROCEDURE_TIMEOUT, "every pod ready", async || {
+            let (ready, all) = pod_counts().await?;
             ensure!(all <= count, "{all} pods instead of {count}");
             Ok((ready == count).then_some(()))
         })
         .await?;
-        until(PROCEDURE_LIMIT, "copies in different zones", async || {
-            let zones = zones().await?;
+        poll_until(PROCEDURE_TIMEOUT, "copies in different zones", async || {
+            let zones = pod_zones().await?;
             let all: BTreeSet<&String> = zones.values().collect();
             let status = ["exec", "roost-0", "--", "/roost", "status", "--json"];
             // A node that has just started may not answer yet.
@@ -352,21 +357,21 @@ impl Operator {
                 .filter_map(|node| Some((node["id"].as_str()?, zones.get(node["name"].as_str()?))))
                 .collect();
             let mut shards = status["shards"].as_array().into_iter().flatten();
-            let are_spread = shards.all(|shard| {
+            let is_spread = shards.all(|shard| {
                 let replicas = shard["replicas"].as_array().into_iter().flatten();
                 let zones = replicas.filter_map(|replica| zones.get(replica["node"].as_str()?));
                 let zones: BTreeSet<_> = zones.flatten().collect();
                 zones.len() >= all.len().min(3)
             });
-            let is_at_rest = status["moves"].as_array().is_some_and(Vec::is_empty);
-            Ok((are_spread && is_at_rest).then_some(()))
+            let has_no_moves = status["moves"].as_array().is_some_and(Vec::is_empty);
+            Ok((is_spread && has_no_moves).then_some(()))
         })
         .await
     }
 }
 
 /// What the README prints for versions of Kubernetes that lack fields or know an object under another version.
-async fn for_old_versions(readme: &str) -> Result<Option<(String, String)>> {
+async fn old_version_substitution(readme: &str) -> Result<Option<(String, String)>> {
     const APPLY: &str = "kubectl --namespace roost apply --kustomize .";
     let version: Value = serde_json::from_str(&kubectl(&["version", "--output=json"]).await?)?;
     let minor = version["serverVersion"]["minor"].as_str();
@@ -377,7 +382,7 @@ async fn for_old_versions(readme: &str) -> Result<Option<(String, String)>> {
     let apply = match minor {
         27.. => return Ok(None),
         21.. => format!("{APPLY} --validate=false"),
-        _ => match &readme::section(readme, "Old versions of Kubernetes")?[..] {
+        _ => match &readme::parse_section(readme, "Old versions of Kubernetes")?[..] {
             [Step::Run(apply)] => apply.trim_end().to_owned(),
             _ => bail!("the README should print one command for old versions"),
         },
@@ -386,17 +391,17 @@ async fn for_old_versions(readme: &str) -> Result<Option<(String, String)>> {
 }
 
 /// Does `work`, and checks that at most one pod is not ready at any time.
-async fn one_at_a_time(work: impl Future<Output = Result<()>>) -> Result<Result<()>> {
+async fn check_rolling(work: impl Future<Output = Result<()>>) -> Result<Result<()>> {
     tokio::select! {
-        done = work => Ok(done),
-        error = two_are_down() => Err(error),
+        result = work => Ok(result),
+        error = watch_for_two_down() => Err(error),
     }
 }
 
 /// Returns when two pods are not ready at once, or when kubectl fails.
-async fn two_are_down() -> Error {
+async fn watch_for_two_down() -> Error {
     loop {
-        match pods().await {
+        match pod_counts().await {
             Ok((ready, all)) if ready + 1 < all => {
                 return anyhow!("{} pods are down at once", all - ready);
             }
@@ -407,7 +412,7 @@ async fn two_are_down() -> Error {
 }
 
 /// How many pods are ready, and how many there should be.
-async fn pods() -> Result<(usize, usize)> {
+async fn pod_counts() -> Result<(usize, usize)> {
     const READY: &str =
         r#"--output=jsonpath={.items[*].status.conditions[?(@.type=="Ready")].status}"#;
     let all = "--output=jsonpath={.spec.replicas}";
@@ -418,7 +423,7 @@ async fn pods() -> Result<(usize, usize)> {
 }
 
 /// The zone of each pod, as Kubernetes knows it; that of its host if there are no zones.
-async fn zones() -> Result<BTreeMap<String, String>> {
+async fn pod_zones() -> Result<BTreeMap<String, String>> {
     const HOSTS: &str = r#"--output=jsonpath={range .items[*]}{.metadata.name} {.metadata.labels.topology\.kubernetes\.io/zone}{"\n"}{end}"#;
     const PODS: &str =
         r#"--output=jsonpath={range .items[*]}{.metadata.name} {.spec.nodeName}{"\n"}{end}"#;
@@ -450,12 +455,12 @@ async fn add_account(history: &History, user: &str) -> Result<Credentials> {
     Ok(credentials)
 }
 
-async fn kubectl(words: &[&str]) -> Result<String> {
+async fn kubectl(args: &[&str]) -> Result<String> {
     let mut command = Command::new("kubectl");
-    finish(command.args(["--namespace", NAMESPACE]).args(words)).await
+    run_command(command.args(["--namespace", NAMESPACE]).args(args)).await
 }
 
-async fn finish(command: &mut Command) -> Result<String> {
+async fn run_command(command: &mut Command) -> Result<String> {
     let output = command
         .stdin(Stdio::null())
         .kill_on_drop(true)

@@ -15,7 +15,7 @@ pub(crate) enum Step {
 ///
 /// # Errors
 /// When there is no such section, or it has no step.
-pub(crate) fn section(readme: &str, title: &str) -> Result<Vec<Step>> {
+pub(crate) fn parse_section(readme: &str, title: &str) -> Result<Vec<Step>> {
     let (_, section) = readme
         .split_once(&format!("\n### {title}\n"))
         .with_context(|| format!("the README has no section {title:?}"))?;
@@ -34,10 +34,10 @@ pub(crate) fn section(readme: &str, title: &str) -> Result<Vec<Step>> {
 
 /// Replaces entries at the top level of a YAML file, and adds those that it lacks.
 pub(crate) fn merge(file: &str, change: &str) -> String {
-    let mut merged = entries(file);
-    for (name, text) in entries(change) {
-        match merged.iter_mut().find(|known| known.0 == name) {
-            Some(known) => known.1 = text,
+    let mut merged = top_level_entries(file);
+    for (name, text) in top_level_entries(change) {
+        match merged.iter_mut().find(|existing| existing.0 == name) {
+            Some(existing) => existing.1 = text,
             None => merged.push((name, text)),
         }
     }
@@ -45,7 +45,7 @@ pub(crate) fn merge(file: &str, change: &str) -> String {
 }
 
 /// The entries at the top level, each with its name and whole text.
-fn entries(file: &str) -> Vec<(&str, String)> {
+fn top_level_entries(file: &str) -> Vec<(&str, String)> {
     let mut entries: Vec<(&str, String)> = Vec::new();
     for line in file.lines().filter(|line| !line.is_empty()) {
         match (line.starts_with([' ', '-']), entries.last_mut()) {
@@ -64,30 +64,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_readme_says_how_the_number_of_pods_survives_an_update() -> Result<()> {
+    fn readme_update_preserves_pod_count() -> Result<()> {
         let readme = include_str!("../../../../deploy/README.md");
         let mut file = String::new();
         for title in ["Create the cluster", "More pods", "Update"] {
-            for step in section(readme, title)? {
+            for step in parse_section(readme, title)? {
                 if let Step::Write(change) = step {
                     file = merge(&file, &change);
                 }
             }
         }
-        let wanted = "resources: [deploy/kubernetes/overlays/three-nodes]\n\
+        let expected = "resources: [deploy/kubernetes/overlays/three-nodes]\n\
                       images:\n- name: roost\n  newName: registry.example/roost\n  newTag: \"2\"\n\
                       replicas:\n- name: roost\n  count: 5\n";
-        assert_eq!(file, wanted);
+        assert_eq!(file, expected);
         Ok(())
     }
 
     #[test]
-    fn a_section_without_steps_is_an_error() {
+    fn section_without_steps_is_error() {
         let readme = "# A\n\n### B\n\n```sh\nls\n```\n\ntext\n\n```\nout\n```\n\n### C\n\n## D\n```sh\nls\n```\n";
         assert_eq!(
-            section(readme, "B").ok(),
+            parse_section(readme, "B").ok(),
             Some(vec![Step::Run("ls".to_owned())])
         );
-        assert!(section(readme, "C").is_err() && section(readme, "E").is_err());
+        assert!(parse_section(readme, "C").is_err() && parse_section(readme, "E").is_err());
     }
 }

@@ -4,22 +4,22 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use super::subprocess::{Sent, Shown, Stored};
-use super::text;
-use crate::history::{ClientRun, Device, Digest, Event, History, Place, Tick};
+use super::message_text;
+use super::subprocess::{SendStatus, StoreSnapshot, StoredMessage};
+use crate::history::{ClientId, DeliveryStatus, Device, Digest, Event, History, MessageRef};
 
 /// A recovery leaps over at least so many seqs.
-const LEAP_SEQS_MIN: u64 = 1 << 31;
+const RECOVERY_GAP_MIN: u64 = 1 << 31;
 
 /// The messages that the store has shown so far.
 pub(super) struct Mirror {
     history: History,
-    client: ClientRun,
-    friend: Device,
-    messages: Vec<Stored>,
+    client: ClientId,
+    peer: Device,
+    messages: Vec<StoredMessage>,
     /// Number of messages at the start that need not be looked at again.
-    done: usize,
-    last_received: Option<Place>,
+    finalized: usize,
+    last_received: Option<MessageRef>,
     /// Number of messages of the SDK, and of those that are read.
     pub(super) written: usize,
     pub(super) read: usize,
@@ -27,13 +27,13 @@ pub(super) struct Mirror {
 }
 
 impl Mirror {
-    pub(super) fn new(history: &History, device: &Device, friend: Device) -> Self {
+    pub(super) fn new(history: &History, device: &Device, peer: Device) -> Self {
         Self {
             history: history.clone(),
             client: history.start_client(device, None),
-            friend,
+            peer,
             messages: Vec::new(),
-            done: 0,
+            finalized: 0,
             last_received: None,
             written: 0,
             read: 0,
@@ -42,62 +42,64 @@ impl Mirror {
     }
 
     /// The order from which on the store may differ.
-    pub(super) fn open_from(&self) -> u64 {
-        let done = self.messages[..self.done].last();
-        done.map_or(0, |message| message.order + 1)
+    pub(super) fn first_mutable_order(&self) -> u64 {
+        let last_final = self.messages[..self.finalized].last();
+        last_final.map_or(0, |message| message.order + 1)
     }
 
     /// Compares all messages again, because a new process has read them from the file.
-    pub(super) fn reopen(&mut self) {
-        self.done = 0;
+    pub(super) fn recheck_all(&mut self) {
+        self.finalized = 0;
     }
 
     /// Records what is new in `shown`, which has the messages from [`Mirror::open_from`] on.
-    pub(super) fn take(&mut self, shown: Shown) -> Result<()> {
-        let mut known = self.messages.split_off(self.done).into_iter();
-        for message in shown.messages {
-            match (known.next(), message.sent) {
+    pub(super) fn apply(&mut self, snapshot: StoreSnapshot) -> Result<()> {
+        let mut existing = self.messages.split_off(self.finalized).into_iter();
+        for message in snapshot.messages {
+            match (existing.next(), message.sent) {
                 (Some(before), _) => self.compare(&before, &message)?,
-                (None, Some(_)) => self.write(&message)?,
-                (None, None) => self.receive(&message, shown.is_told_of_loss)?,
+                (None, Some(_)) => self.record_send(&message)?,
+                (None, None) => self.record_delivery(&message, snapshot.is_told_of_loss)?,
             }
             self.messages.push(message);
         }
-        if let Some(lost) = known.next() {
+        if let Some(lost) = existing.next() {
             bail!("message {} is no longer in the store", lost.id);
         }
-        let is_done = |message: &&Stored| matches!(message.sent, None | Some(Sent::Read));
-        self.done += self.messages[self.done..]
+        let is_final =
+            |message: &&StoredMessage| matches!(message.sent, None | Some(SendStatus::Read));
+        self.finalized += self.messages[self.finalized..]
             .iter()
-            .take_while(is_done)
+            .take_while(is_final)
             .count();
         Ok(())
     }
 
     /// Records that the SDK has had the time for all its ticks.
-    pub(super) fn settled(&self) {
+    pub(super) fn record_settled(&self) {
         let client = self.client;
         self.history.record(Event::Settled { client });
     }
 
-    fn compare(&mut self, before: &Stored, now: &Stored) -> Result<()> {
-        if before == now {
+    fn compare(&mut self, before: &StoredMessage, current: &StoredMessage) -> Result<()> {
+        if before == current {
             return Ok(());
         }
-        let is_same = (before.order, &before.id, &before.text) == (now.order, &now.id, &now.text);
+        let is_same =
+            (before.order, &before.id, &before.text) == (current.order, &current.id, &current.text);
         ensure!(
             is_same && before.sent.is_some(),
-            "the store has {now:?} where it had {before:?}"
+            "the store has {current:?} where it had {before:?}"
         );
-        self.advance(before.place, now)
+        self.record_progress(before.place, current)
     }
 
     /// The SDK chooses the id, so a send is recorded from the store. Its body is the text that was given for this turn.
-    fn write(&mut self, message: &Stored) -> Result<()> {
+    fn record_send(&mut self, message: &StoredMessage) -> Result<()> {
         let client = self.client;
         // The SDK marks a chat as read when its user writes there.
         if let Some(cursor) = self.last_received {
-            let from = self.friend.user.clone();
+            let from = self.peer.user.clone();
             self.history.record(Event::ReadCalled {
                 client,
                 from,
@@ -106,74 +108,81 @@ impl Mirror {
         }
         self.history.record(Event::Sent {
             client,
-            to: self.friend.user.clone(),
+            to: self.peer.user.clone(),
             id: message.id.clone(),
-            body: Digest::of(text(self.written).as_bytes()),
+            body: Digest::of(message_text(self.written).as_bytes()),
             ttl_ms: None,
         });
         self.written += 1;
         match message.sent {
-            Some(Sent::Queued) => Ok(()),
-            _ => self.advance(None, message),
+            Some(SendStatus::Queued) => Ok(()),
+            _ => self.record_progress(None, message),
         }
     }
 
     /// Records the answer to a message of the SDK, and its tick.
-    fn advance(&mut self, placed: Option<Place>, message: &Stored) -> Result<()> {
-        let (client, to, id) = (self.client, self.friend.user.clone(), message.id.clone());
-        let tick = match message.sent {
-            Some(Sent::Accepted) => Tick::Accepted,
-            Some(Sent::Delivered) => Tick::Delivered,
-            Some(Sent::Read) => Tick::Read,
-            Some(Sent::Rejected { code }) => bail!("{id} was rejected with code {code}"),
+    fn record_progress(
+        &mut self,
+        previous_ref: Option<MessageRef>,
+        message: &StoredMessage,
+    ) -> Result<()> {
+        let (client, to, id) = (self.client, self.peer.user.clone(), message.id.clone());
+        let status = match message.sent {
+            Some(SendStatus::Accepted) => DeliveryStatus::Accepted,
+            Some(SendStatus::Delivered) => DeliveryStatus::Delivered,
+            Some(SendStatus::Read) => DeliveryStatus::Read,
+            Some(SendStatus::Rejected { code }) => bail!("{id} was rejected with code {code}"),
             other => bail!("{id} became {other:?}"),
         };
-        if let Some(place) = message.place.filter(|place| Some(*place) != placed) {
+        if let Some(message_ref) = message
+            .place
+            .filter(|message_ref| Some(*message_ref) != previous_ref)
+        {
             let (to, id) = (to.clone(), id.clone());
             self.history.record(Event::Accepted {
                 client,
                 to,
                 id,
-                place,
+                place: message_ref,
             });
         }
         self.history.record(Event::Ticked {
             client,
             to,
             id,
-            tick,
+            tick: status,
         });
-        self.read += usize::from(tick == Tick::Read);
+        self.read += usize::from(status == DeliveryStatus::Read);
         Ok(())
     }
 
     /// The store does not say which seqs were skipped. So its notice of a loss counts for the leap of a recovery, and for no smaller gap.
-    fn receive(&mut self, message: &Stored, is_told_of_loss: bool) -> Result<()> {
-        let (client, place) = (self.client, message.place.context("no place")?);
+    fn record_delivery(&mut self, message: &StoredMessage, is_loss_reported: bool) -> Result<()> {
+        let (client, message_ref) = (self.client, message.place.context("no place")?);
         if let Some(before) = self.last_received
-            && is_told_of_loss
-            && place.seq > before.seq + LEAP_SEQS_MIN
+            && is_loss_reported
+            && message_ref.seq > before.seq + RECOVERY_GAP_MIN
         {
             let seq = before.seq + 1;
             self.history.record(Event::Skipped {
                 client,
-                first: Place { seq, ..before },
-                last: place.seq - 1,
+                first: MessageRef { seq, ..before },
+                last: message_ref.seq - 1,
             });
         }
         self.history.record(Event::Delivered {
             client,
-            place,
-            from: self.friend.clone(),
+            place: message_ref,
+            from: self.peer.clone(),
             id: message.id.clone(),
             body: Digest::of(message.text.as_bytes()),
         });
         // The SDK may acknowledge what it has stored, and nothing else.
         self.history.record(Event::AckCalled {
             client,
-            cursor: place,
+            cursor: message_ref,
         });
-        self.last_received = Some(place);
+        self.last_received = Some(message_ref);
         self.received += 1;
         Ok(())
     }

@@ -16,46 +16,46 @@ use futures::{FutureExt as _, StreamExt as _};
 use mirror::Mirror;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use roost_client::{Answer, Credentials, Status};
-use subprocess::{Process, Program};
+use roost_client::{Credentials, SendResult, Status};
+use subprocess::{SdkLauncher, SdkProcess};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::PATIENCE;
+use super::DELIVERY_TIMEOUT;
 use crate::history::History;
-use crate::recording_client::{Witness, drained};
+use crate::recording_client::{RecordingClient, record_drained};
 use crate::test_cluster::{Servers, TestCluster, device};
 
 /// Pause between two turns, in each of which both users write one message.
-const PAUSE: Duration = Duration::from_millis(200);
+const TURN_INTERVAL: Duration = Duration::from_millis(200);
 /// Messages of both users that may wait for their last tick.
 const WINDOW: usize = 200;
 /// The chat goes on until it has this many turns, because a run with fewer proves nothing.
 const TURNS_MIN: usize = 10;
 /// The most messages that are read in the first life of the process. Lives get longer as the store grows.
-const LIFE_MAX: usize = 20;
+const READS_BEFORE_KILL_MAX: usize = 20;
 /// Longest time from a text to the kill: enough to hit the writes of the store and the send.
-const KILL_AFTER_MS: u64 = 20;
+const KILL_DELAY_MAX_MS: u64 = 20;
 
 /// The two users.
-pub struct Sdk {
+pub struct SdkWorkload {
     history: History,
     servers: Servers,
-    program: Program,
+    launcher: SdkLauncher,
     device: Credentials,
-    friend: Credentials,
+    peer: Credentials,
     seed: u64,
 }
 
 /// What the SDK has done in a run.
 #[derive(Debug)]
-pub struct Tally {
+pub struct SdkStats {
     sent: usize,
     received: usize,
     kills: usize,
 }
 
-impl Sdk {
+impl SdkWorkload {
     /// The user of the SDK, and the friend.
     pub const USERS: [&str; 2] = ["+15559401", "+15559402"];
 
@@ -64,14 +64,14 @@ impl Sdk {
     /// # Errors
     /// When the cluster rejects, or has no certificate.
     pub async fn add(cluster: &TestCluster, seed: u64) -> Result<Self> {
-        let [user, friend] = Self::USERS;
+        let [user, peer] = Self::USERS;
         let device = cluster.add_device(user, "program").await?;
         Ok(Self {
             history: cluster.history.clone(),
             servers: cluster.servers(),
-            program: Program::new(cluster, &device, friend)?,
+            launcher: SdkLauncher::new(cluster, &device, peer)?,
             device,
-            friend: cluster.add_device(friend, "phone").await?,
+            peer: cluster.add_device(peer, "phone").await?,
             seed,
         })
     }
@@ -80,73 +80,73 @@ impl Sdk {
     ///
     /// # Errors
     /// When a message is rejected, the store forgets one, or the ticks do not come in time.
-    pub async fn play(&self, stop: watch::Receiver<bool>) -> Result<Tally> {
-        let options = self.servers.options(&self.friend).watch();
-        let friend = Witness::listen(&self.history, options, None)?;
+    pub async fn run(&self, stop: watch::Receiver<bool>) -> Result<SdkStats> {
+        let options = self.servers.options(&self.peer).watch();
+        let peer = RecordingClient::listen(&self.history, options, None)?;
         let chat = Chat {
             sdk: self,
-            friend: &friend,
-            mirror: Mirror::new(&self.history, &device(&self.device), device(&self.friend)),
-            chance: StdRng::seed_from_u64(self.seed),
-            answers: FuturesUnordered::new(),
+            peer: &peer,
+            mirror: Mirror::new(&self.history, &device(&self.device), device(&self.peer)),
+            rng: StdRng::seed_from_u64(self.seed),
+            updates: FuturesUnordered::new(),
             turns: 0,
             kills: 0,
         };
-        let tally = tokio::select! {
-            tally = chat.play(stop) => tally?,
-            Err(error) = self.read(&friend) => return Err(error.context("the friend")),
+        let stats = tokio::select! {
+            stats = chat.run(stop) => stats?,
+            Err(error) = self.read_forever(&peer) => return Err(error.context("the friend")),
         };
-        friend.close().await;
-        Ok(tally)
+        peer.close().await;
+        Ok(stats)
     }
 
     /// The friend reads everything at once. Returns only after a failure.
-    async fn read(&self, friend: &Witness) -> Result<()> {
+    async fn read_forever(&self, peer: &RecordingClient) -> Result<()> {
         loop {
-            let mut last = friend.next().await.context("the client has ended")?;
-            while let Some(Some(next)) = friend.next().now_or_never() {
+            let mut last = peer.next().await.context("the client has ended")?;
+            while let Some(Some(next)) = peer.next().now_or_never() {
                 last = next;
             }
             let (from, cursor) = (&self.device.user, last.cursor());
-            friend.ack(cursor, PATIENCE).await?;
-            friend.mark_read(from, cursor, PATIENCE).await?;
+            peer.ack(cursor, DELIVERY_TIMEOUT).await?;
+            peer.mark_read(from, cursor, DELIVERY_TIMEOUT).await?;
         }
     }
 }
 
 struct Chat<'a> {
-    sdk: &'a Sdk,
-    friend: &'a Witness,
+    sdk: &'a SdkWorkload,
+    peer: &'a RecordingClient,
     mirror: Mirror,
-    chance: StdRng,
+    rng: StdRng,
     /// The next news about each message of the friend, until it is delivered.
-    answers: FuturesUnordered<LocalBoxFuture<'a, Result<News, roost_client::Error>>>,
+    updates: FuturesUnordered<LocalBoxFuture<'a, Result<SendUpdate, roost_client::Error>>>,
     turns: usize,
     kills: usize,
 }
 
-enum News {
-    Answer(Answer),
-    Tick(Answer),
+enum SendUpdate {
+    Response(SendResult),
+    Receipt(SendResult),
 }
 
 impl Chat<'_> {
-    async fn play(mut self, stop: watch::Receiver<bool>) -> Result<Tally> {
-        let open = self.talk(stop).await?;
+    async fn run(mut self, stop: watch::Receiver<bool>) -> Result<SdkStats> {
+        let outstanding = self.exchange_messages(stop).await?;
         // Also after a time-out, so that the checker names what is missing.
-        self.mirror.settled();
-        drained(&self.sdk.history, &self.sdk.device);
-        drained(&self.sdk.history, &self.sdk.friend);
+        self.mirror.record_settled();
+        record_drained(&self.sdk.history, &self.sdk.device);
+        record_drained(&self.sdk.history, &self.sdk.peer);
         ensure!(
-            open == 0,
-            "{open} messages have no last tick after {PATIENCE:?}"
+            outstanding == 0,
+            "{outstanding} messages have no last tick after {DELIVERY_TIMEOUT:?}"
         );
         let (sent, received) = (self.mirror.written, self.mirror.received);
         ensure!(
             sent > 0 && received > 0,
             "{sent} messages were sent and {received} received"
         );
-        Ok(Tally {
+        Ok(SdkStats {
             sent,
             received,
             kills: self.kills,
@@ -154,89 +154,102 @@ impl Chat<'_> {
     }
 
     /// Returns the number of messages whose ticks did not come in time.
-    async fn talk(&mut self, stop: watch::Receiver<bool>) -> Result<usize> {
-        let mut process = self.sdk.program.start()?;
+    async fn exchange_messages(&mut self, stop: watch::Receiver<bool>) -> Result<usize> {
+        let mut process = self.sdk.launcher.start()?;
         let (mut kill_at, mut written_at) = (self.next_kill(), Instant::now());
         loop {
-            let is_over = *stop.borrow() && self.turns >= TURNS_MIN;
-            let open = self.answers.len() + self.mirror.written.saturating_sub(self.mirror.read);
-            if is_over && open == 0 || written_at.elapsed() > PATIENCE {
+            let is_stopped = *stop.borrow() && self.turns >= TURNS_MIN;
+            let outstanding =
+                self.updates.len() + self.mirror.written.saturating_sub(self.mirror.read);
+            if is_stopped && outstanding == 0 || written_at.elapsed() > DELIVERY_TIMEOUT {
                 // In the end the file counts, not the memory of a process.
                 self.restart(process).await?;
-                return Ok(open);
+                return Ok(outstanding);
             }
-            if is_over || open >= WINDOW {
-                self.look(&mut process, None).await?;
+            if is_stopped || outstanding >= WINDOW {
+                self.sync_store(&mut process, None).await?;
             } else if self.mirror.read < kill_at {
-                self.turn(&mut process).await?;
+                self.run_turn(&mut process).await?;
                 written_at = Instant::now();
             } else {
-                process = self.interrupt(process).await?;
+                process = self.kill_during_send(process).await?;
                 kill_at = self.next_kill();
             }
-            sleep(PAUSE).await;
+            sleep(TURN_INTERVAL).await;
         }
     }
 
     fn next_kill(&mut self) -> usize {
         let read = self.mirror.read;
-        read + self.chance.random_range(1..=LIFE_MAX + read / 4)
+        read + self.rng.random_range(1..=READS_BEFORE_KILL_MAX + read / 4)
     }
 
-    async fn turn(&mut self, process: &mut Process) -> Result<()> {
+    async fn run_turn(&mut self, process: &mut SdkProcess) -> Result<()> {
         let (to, id) = (&self.sdk.device.user, format!("friend-{}", self.turns));
-        let pending = self.friend.send(to, &id, text(self.turns), None).await?;
-        let response = pending.handle.map(|response| response.map(News::Answer));
-        self.answers.push(response.boxed_local());
+        let pending = self
+            .peer
+            .send(to, &id, message_text(self.turns), None)
+            .await?;
+        let response = pending
+            .handle
+            .map(|response| response.map(SendUpdate::Response));
+        self.updates.push(response.boxed_local());
         self.turns += 1;
         let before = self.mirror.written;
-        self.look(process, Some(text(before))).await?;
+        self.sync_store(process, Some(message_text(before))).await?;
         let stored = self.mirror.written - before;
         ensure!(stored == 1, "a text was stored {stored} times");
         Ok(())
     }
 
     /// Kills the process while it sends a text. If the text is not stored, the next turn gives it again.
-    async fn interrupt(&mut self, mut process: Process) -> Result<Process> {
-        let (text, from) = (text(self.mirror.written), self.mirror.open_from());
-        process.ask(Some(text), from).await?;
-        let pause_ms = self.chance.random_range(0..=KILL_AFTER_MS);
-        sleep(Duration::from_millis(pause_ms)).await;
+    async fn kill_during_send(&mut self, mut process: SdkProcess) -> Result<SdkProcess> {
+        let (text, from) = (
+            message_text(self.mirror.written),
+            self.mirror.first_mutable_order(),
+        );
+        process.send_request(Some(text), from).await?;
+        let delay_ms = self.rng.random_range(0..=KILL_DELAY_MAX_MS);
+        sleep(Duration::from_millis(delay_ms)).await;
         self.restart(process).await
     }
 
-    async fn restart(&mut self, process: Process) -> Result<Process> {
+    async fn restart(&mut self, process: SdkProcess) -> Result<SdkProcess> {
         process.kill().await?;
         self.kills += 1;
-        self.mirror.reopen();
-        let mut process = self.sdk.program.start()?;
-        self.look(&mut process, None).await?;
+        self.mirror.recheck_all();
+        let mut process = self.sdk.launcher.start()?;
+        self.sync_store(&mut process, None).await?;
         Ok(process)
     }
 
     /// Records the store, and then the ticks that the friend had before. Each of them must have its cause in the store.
-    async fn look(&mut self, process: &mut Process, text: Option<String>) -> Result<()> {
-        let mut news = Vec::new();
-        while let Some(Some(next)) = self.answers.next().now_or_never() {
-            news.push(next?);
+    async fn sync_store(&mut self, process: &mut SdkProcess, text: Option<String>) -> Result<()> {
+        let mut updates = Vec::new();
+        while let Some(Some(next)) = self.updates.next().now_or_never() {
+            updates.push(next?);
         }
-        process.ask(text, self.mirror.open_from()).await?;
-        self.mirror.take(process.stored().await?)?;
-        news.into_iter().try_for_each(|news| self.hear(news))
+        process
+            .send_request(text, self.mirror.first_mutable_order())
+            .await?;
+        self.mirror.apply(process.read_snapshot().await?)?;
+        updates
+            .into_iter()
+            .try_for_each(|updates| self.handle_update(updates))
     }
 
-    fn hear(&mut self, news: News) -> Result<()> {
-        let friend = self.friend;
-        match news {
-            News::Tick(response) => friend.record_tick(&response),
-            News::Answer(response) => {
-                friend.record_answer(&response);
+    fn handle_update(&mut self, update: SendUpdate) -> Result<()> {
+        let peer = self.peer;
+        match update {
+            SendUpdate::Receipt(response) => peer.record_receipt(&response),
+            SendUpdate::Response(response) => {
+                peer.record_response(&response);
                 if !response.is_accepted() {
                     bail!("{} was rejected: {:?}", response.id, response.error);
                 }
-                self.answers.push(Box::pin(async move {
-                    let tick = friend.client().wait_status(&response, Status::Delivered);
-                    tick.await.map(News::Tick)
+                self.updates.push(Box::pin(async move {
+                    let receipt = peer.client().wait_status(&response, Status::Delivered);
+                    receipt.await.map(SendUpdate::Receipt)
                 }));
             }
         }
@@ -245,11 +258,11 @@ impl Chat<'_> {
 }
 
 /// The text of a user's message with this number.
-fn text(number: usize) -> String {
+fn message_text(number: usize) -> String {
     format!("message {number}")
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for SdkStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             sent,

@@ -10,36 +10,36 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-use crate::history::Place;
-use crate::test_cluster::{TestCluster, within};
-use crate::workload::PATIENCE;
+use crate::history::MessageRef;
+use crate::test_cluster::{TestCluster, with_timeout};
+use crate::workload::DELIVERY_TIMEOUT;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../web/tests/chaos.mjs");
 
 /// What the store of the SDK shows.
 #[derive(Debug, Deserialize)]
-pub(super) struct Shown {
-    pub(super) messages: Vec<Stored>,
+pub(super) struct StoreSnapshot {
+    pub(super) messages: Vec<StoredMessage>,
     /// The user was told that the server may have lost messages, as after a recovery.
     pub(super) is_told_of_loss: bool,
 }
 
 /// A message in the store of the SDK.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
-pub(super) struct Stored {
+pub(super) struct StoredMessage {
     /// Sorts the messages of the chat.
     pub(super) order: u64,
     pub(super) id: String,
     pub(super) text: String,
-    pub(super) place: Option<Place>,
+    pub(super) place: Option<MessageRef>,
     /// The tick that a person sees. `None` for a message that was received.
-    pub(super) sent: Option<Sent>,
+    pub(super) sent: Option<SendStatus>,
 }
 
 /// The progress of a message that the SDK sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "is", rename_all = "snake_case")]
-pub(super) enum Sent {
+pub(super) enum SendStatus {
     Queued,
     Accepted,
     Delivered,
@@ -49,12 +49,12 @@ pub(super) enum Sent {
 }
 
 /// What each process of the device starts with.
-pub(super) struct Program {
+pub(super) struct SdkLauncher {
     certificate: PathBuf,
     settings: String,
 }
 
-impl Program {
+impl SdkLauncher {
     /// The device of `credentials`, which has one chat.
     pub(super) fn new(
         cluster: &TestCluster,
@@ -75,7 +75,7 @@ impl Program {
         })
     }
 
-    pub(super) fn start(&self) -> Result<Process> {
+    pub(super) fn start(&self) -> Result<SdkProcess> {
         let mut child = Command::new("node")
             .args(["--no-warnings", SCRIPT])
             .env("NODE_EXTRA_CA_CERTS", &self.certificate)
@@ -85,7 +85,7 @@ impl Program {
             .kill_on_drop(true)
             .spawn()
             .context("cannot start Node.js")?;
-        Ok(Process {
+        Ok(SdkProcess {
             input: child.stdin.take().context("no input")?,
             output: BufReader::new(child.stdout.take().context("no output")?).lines(),
             child,
@@ -94,23 +94,28 @@ impl Program {
 }
 
 /// One life of the device.
-pub(super) struct Process {
+pub(super) struct SdkProcess {
     child: Child,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
 }
 
-impl Process {
+impl SdkProcess {
     /// Gives the SDK a text to send, if there is one, and asks for the stored messages from the order `from` on.
-    pub(super) async fn ask(&mut self, text: Option<String>, from: u64) -> Result<()> {
+    pub(super) async fn send_request(&mut self, text: Option<String>, from: u64) -> Result<()> {
         let line = format!("{}\n", json!({ "text": text, "from": from }));
         let written = self.input.write_all(line.as_bytes()).await;
         written.context("Node.js has ended")
     }
 
     /// The answer to [`Process::ask`].
-    pub(super) async fn stored(&mut self) -> Result<Shown> {
-        let line = within(PATIENCE, "an answer of Node.js", self.output.next_line()).await??;
+    pub(super) async fn read_snapshot(&mut self) -> Result<StoreSnapshot> {
+        let line = with_timeout(
+            DELIVERY_TIMEOUT,
+            "an answer of Node.js",
+            self.output.next_line(),
+        )
+        .await??;
         let line = line.context("Node.js has ended; `cargo xtask web` builds the SDK")?;
         Ok(serde_json::from_str(&line)?)
     }

@@ -10,64 +10,64 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use roost_chaos_tests::recording_client::{Witness, drained};
+use roost_chaos_tests::recording_client::{RecordingClient, record_drained};
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_local::{Config, Overrides};
 use rules::{NodeTrace, Ports};
 
 const ANN: &str = "+15550001";
 const BOB: &str = "+15550002";
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MESSAGES: usize = 40;
 /// The traced calls: reads and writes of files and sockets, and syncs.
-const CALLS: &str = "trace=write,writev,pwrite64,pwritev,sendto,sendmsg,read,readv,recvfrom,recvmsg,fsync,fdatasync";
+const TRACED_SYSCALLS: &str = "trace=write,writev,pwrite64,pwritev,sendto,sendmsg,read,readv,recvfrom,recvmsg,fsync,fdatasync";
 /// Maximum number of traced bytes, longer than any single write.
-const BYTES_SHOWN: &str = "4194304";
+const TRACED_BYTES: &str = "4194304";
 /// A library that makes every sync do nothing (Debian's `libeatmydata1`).
-const NO_SYNC: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
+const NO_SYNC_LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/libeatmydata.so";
 
 /// Goal: each vote and each entry is synced before its answer is sent, and *accepted* is sent only when two of three nodes
 /// have synced the message. Method: three nodes under strace. Messages one by one, a kill of the leader to cause votes, and
 /// more messages. Then the traces are checked against the three rules.
 #[tokio::test]
-async fn each_vote_and_entry_is_synced_before_its_answer() -> Result<()> {
-    let seen = trace(&[]).await?;
+async fn votes_and_entries_are_synced_before_response() -> Result<()> {
+    let counts = trace_and_check(&[]).await?;
     println!(
         "{} accepted answers, {} append answers and {} granted votes were each preceded by their sync",
-        seen.accepted, seen.appends, seen.votes
+        counts.accepted, counts.appends, counts.votes
     );
     Ok(())
 }
 
 /// Goal: the test above can fail. Method: the same with nodes whose syncs do nothing.
 #[tokio::test]
-async fn a_trace_without_syncs_is_noticed() -> Result<()> {
-    install("libeatmydata1", NO_SYNC)?;
-    match trace(&[("LD_PRELOAD", NO_SYNC)]).await {
+async fn detects_missing_syncs() -> Result<()> {
+    ensure_installed("libeatmydata1", NO_SYNC_LIBRARY)?;
+    match trace_and_check(&[("LD_PRELOAD", NO_SYNC_LIBRARY)]).await {
         Ok(_) => {
             bail!(
                 "every answer seemed to be synced although no data was, so the trace proves nothing"
             )
         }
         Err(error) => {
-            let told = format!("{error:#}");
-            ensure!(told.contains(rules::NOT_SYNCED), "{told}");
-            println!("without syncs: {told}");
+            let message = format!("{error:#}");
+            ensure!(message.contains(rules::NOT_SYNCED), "{message}");
+            println!("without syncs: {message}");
             Ok(())
         }
     }
 }
 
-async fn trace(env: &[(&str, &str)]) -> Result<rules::Seen> {
-    install("strace", "/usr/bin/strace")?;
-    let setup = Setup::nodes(3).shards(1).alone();
+async fn trace_and_check(env: &[(&str, &str)]) -> Result<rules::CheckCounts> {
+    ensure_installed("strace", "/usr/bin/strace")?;
+    let setup = Setup::nodes(3).shards(1).exclusive();
     let traces = tempfile::tempdir()?;
     let file = |k: u16| traces.path().join(format!("node-{k}.strace"));
     let mut cluster = TestCluster::prepare(setup, |config| {
         (1..=3)
             .fold(config, |config: Config, k| {
                 let overrides = Overrides {
-                    prefix: strace(file(k)),
+                    prefix: strace_prefix(file(k)),
                     env: env
                         .iter()
                         .map(|(name, value)| (name.into(), value.into()))
@@ -77,12 +77,12 @@ async fn trace(env: &[(&str, &str)]) -> Result<rules::Seen> {
                 config.node(k, overrides)
             })
             // Tracing slows a node down.
-            .ready_timeout(LIMIT)
-            .toml("[raft]\nelection_ms = 1200\n")
+            .ready_timeout(TIMEOUT)
+            .toml("[raft]\nelection_timeout_ms = 1200\n")
     })?;
     cluster.local.start_all()?;
     cluster.local.wait_ready().await?;
-    let ids = messages_and_a_kill(&mut cluster).await?;
+    let ids = send_across_kill(&mut cluster).await?;
     let nodes: Vec<NodeTrace> = cluster
         .local
         .nodes()
@@ -102,15 +102,15 @@ async fn trace(env: &[(&str, &str)]) -> Result<rules::Seen> {
             ))
         })
         .collect::<Result<_>>()?;
-    let seen = rules::check(&nodes, &ids)?;
-    cluster.pass().await?;
-    Ok(seen)
+    let counts = rules::check(&nodes, &ids)?;
+    cluster.finish().await?;
+    Ok(counts)
 }
 
-async fn messages_and_a_kill(cluster: &mut TestCluster) -> Result<Vec<String>> {
+async fn send_across_kill(cluster: &mut TestCluster) -> Result<Vec<String>> {
     let ann = cluster.add_device(ANN, "phone").await?;
     let bob = cluster.add_device(BOB, "phone").await?;
-    let sender = Witness::connect(&cluster.history, cluster.anywhere(&ann))?;
+    let sender = RecordingClient::connect(&cluster.history, cluster.client_options(&ann))?;
     let mut ids = Vec::new();
     for number in 0..MESSAGES {
         if number == MESSAGES / 2 {
@@ -119,19 +119,19 @@ async fn messages_and_a_kill(cluster: &mut TestCluster) -> Result<Vec<String>> {
         }
         let id = format!("traced-message-{number:04}");
         let pending = sender.send(BOB, &id, "traced", None).await?;
-        sender.answer(pending, LIMIT).await?;
+        sender.wait_response(pending, TIMEOUT).await?;
         ids.push(id);
     }
-    let listener = Witness::listen(&cluster.history, cluster.anywhere(&bob), None)?;
-    listener.receive(MESSAGES, LIMIT).await?;
-    drained(&cluster.history, &bob);
+    let listener = RecordingClient::listen(&cluster.history, cluster.client_options(&bob), None)?;
+    listener.receive(MESSAGES, TIMEOUT).await?;
+    record_drained(&cluster.history, &bob);
     // strace writes the rest of its output when it ends.
     cluster.local.kill_all().await?;
     Ok(ids)
 }
 
-fn strace(file: PathBuf) -> Vec<std::ffi::OsString> {
-    let words = [
+fn strace_prefix(file: PathBuf) -> Vec<std::ffi::OsString> {
+    let args = [
         "strace",
         "-f",
         "-yy",
@@ -139,26 +139,25 @@ fn strace(file: PathBuf) -> Vec<std::ffi::OsString> {
         "-ttt",
         "-T",
         "-s",
-        BYTES_SHOWN,
+        TRACED_BYTES,
         "-e",
-        CALLS,
+        TRACED_SYSCALLS,
         "-e",
         "signal=none",
         "-o",
     ];
-    words
-        .iter()
+    args.iter()
         .map(Into::into)
         .chain([file.into_os_string()])
         .collect()
 }
 
-fn install(package: &str, file: &str) -> Result<()> {
+fn ensure_installed(package: &str, file: &str) -> Result<()> {
     if !std::path::Path::new(file).exists() {
         let mut apt = Command::new("apt-get");
         apt.args(["install", "-y", "-q", "--no-install-recommends", package]);
-        let done = apt.output().is_ok_and(|output| output.status.success());
-        ensure!(done, "{file} is needed: apt-get install {package}");
+        let is_installed = apt.output().is_ok_and(|output| output.status.success());
+        ensure!(is_installed, "{file} is needed: apt-get install {package}");
     }
     Ok(())
 }

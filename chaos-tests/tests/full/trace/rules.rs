@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use anyhow::{Result, ensure};
 use prost::Message as _;
 use roost_chaos_tests::peer_capture;
-use roost_chaos_tests::peer_capture::{End, KeyLog};
+use roost_chaos_tests::peer_capture::{KeyLog, Side};
 use roost_proto::peer::Frame;
 use roost_proto::peer::message::Message;
 use roost_proto::peer::raft_request::Body;
@@ -14,7 +14,7 @@ use roost_proto::peer::response::Response;
 use roost_proto::v1::server_frame::Frame as ServerMessage;
 use roost_proto::v1::{ServerFrame, Status};
 
-use super::grpc::Direction;
+use super::grpc::GrpcDecoder;
 use super::syscalls::Call;
 
 /// Part of every error about a missing sync.
@@ -34,7 +34,7 @@ pub(super) struct Ports {
 
 /// How many times each rule was checked successfully.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct CheckCounts {
     pub(super) accepted: usize,
     pub(super) appends: usize,
     pub(super) votes: usize,
@@ -49,45 +49,45 @@ pub(super) struct NodeTrace {
     syncs: Vec<Call>,
     /// Ids of accepted messages, and the time when the answer was sent.
     accepted: Vec<(String, u64)>,
-    asked: Vec<Asked>,
+    exchanges: Vec<RaftExchange>,
 }
 
 /// A received Raft request and its answer.
 #[derive(Debug)]
-struct Asked {
+struct RaftExchange {
     replica: u64,
     request: Body,
-    answer: Vec<u8>,
-    answered_us: u64,
+    response: Vec<u8>,
+    responded_us: u64,
 }
 
 /// What one end of a connection between nodes has sent.
 #[derive(Default)]
-struct Encrypted {
+struct TlsConnection {
     /// Identifies the connection. Known once its caller has sent something.
     random: Option<[u8; 32]>,
-    received: peer_capture::Direction,
-    sent: peer_capture::Direction,
+    received: peer_capture::Decryptor,
+    sent: peer_capture::Decryptor,
 }
 
-impl Encrypted {
+impl TlsConnection {
     /// The data that a call has sent or received on a connection that another node opened.
-    fn data(&mut self, sent: bool, bytes: &[u8], keys: &KeyLog) -> Vec<u8> {
+    fn decrypt(&mut self, sent: bool, bytes: &[u8], keys: &KeyLog) -> Vec<u8> {
         if !sent && self.random.is_none() {
-            self.random = peer_capture::random(bytes);
+            self.random = peer_capture::client_random(bytes);
         }
         let random = self.random;
         let keys = |from| move || keys.keys(&random?, from);
         if sent {
-            self.sent.take(bytes, keys(End::Called))
+            self.sent.feed(bytes, keys(Side::Server))
         } else {
-            self.received.take(bytes, keys(End::Caller))
+            self.received.feed(bytes, keys(Side::Client))
         }
     }
 }
 
 /// Raft requests without an answer so far, by connection and number.
-type Open = HashMap<(String, u64), (u64, Body)>;
+type PendingRequests = HashMap<(String, u64), (u64, Body)>;
 
 impl NodeTrace {
     /// `keys` are those of the connections between the nodes.
@@ -97,11 +97,11 @@ impl NodeTrace {
             writes: Vec::new(),
             syncs: Vec::new(),
             accepted: Vec::new(),
-            asked: Vec::new(),
+            exchanges: Vec::new(),
         };
-        let mut directions: HashMap<(String, bool), Direction> = HashMap::new();
-        let mut encrypted: HashMap<String, Encrypted> = HashMap::new();
-        let mut open = Open::new();
+        let mut directions: HashMap<(String, bool), GrpcDecoder> = HashMap::new();
+        let mut encrypted: HashMap<String, TlsConnection> = HashMap::new();
+        let mut pending = PendingRequests::new();
         let mut written: HashMap<String, usize> = HashMap::new();
         for mut call in calls.into_iter().filter(|call| call.succeeded) {
             if call.name.contains("sync") {
@@ -110,33 +110,40 @@ impl NodeTrace {
                 let sent = call.name.contains("write") || call.name.contains("send");
                 if call.file.contains(&format!(":{}->", ports.peer)) {
                     let connection = encrypted.entry(call.file.clone()).or_default();
-                    call.data = connection.data(sent, &call.data, keys);
+                    call.data = connection.decrypt(sent, &call.data, keys);
                 }
                 let direction = directions.entry((call.file.clone(), sent)).or_default();
-                for message in direction.take(&call.data) {
-                    trace.message(ports, &call, sent, &message, &mut open);
+                for message in direction.feed(&call.data) {
+                    trace.handle_message(ports, &call, sent, &message, &mut pending);
                 }
             } else if call.file.ends_with(".log") && call.name.contains("write") {
-                let before = written.entry(call.file.clone()).or_default();
+                let offset = written.entry(call.file.clone()).or_default();
                 let bytes = call.data.len();
-                call.data = without_headers(&call.data, *before);
-                *before += bytes;
+                call.data = strip_block_headers(&call.data, *offset);
+                *offset += bytes;
                 trace.writes.push(call);
             }
         }
         trace
     }
 
-    fn message(&mut self, ports: Ports, call: &Call, sent: bool, message: &[u8], open: &mut Open) {
-        let own = |port: u16| call.file.contains(&format!(":{port}->"));
-        if own(ports.client) && sent {
-            if let Some(id) = accepted(message) {
+    fn handle_message(
+        &mut self,
+        ports: Ports,
+        call: &Call,
+        sent: bool,
+        message: &[u8],
+        pending: &mut PendingRequests,
+    ) {
+        let is_on_port = |port: u16| call.file.contains(&format!(":{port}->"));
+        if is_on_port(ports.client) && sent {
+            if let Some(id) = accepted_id(message) {
                 self.accepted.push((id, call.start_us));
             }
             return;
         }
         // Requests arrive, and answers leave, on connections that other nodes opened.
-        let Some(frame) = own(ports.peer)
+        let Some(frame) = is_on_port(ports.peer)
             .then(|| Frame::decode(message).ok())
             .flatten()
         else {
@@ -148,26 +155,26 @@ impl NodeTrace {
             .filter_map(|message| message.message)
         {
             match message {
-                Message::Call(asked) if !sent => {
-                    let request = asked.request.and_then(|request| request.request);
+                Message::Call(peer_call) if !sent => {
+                    let request = peer_call.request.and_then(|request| request.request);
                     if let Some(Request::Raft(raft)) = request
                         && let Some(body) = raft.body
                     {
-                        let key = (call.file.clone(), asked.id);
-                        open.insert(key, (raft.replica, body));
+                        let key = (call.file.clone(), peer_call.id);
+                        pending.insert(key, (raft.replica, body));
                     }
                 }
                 Message::Reply(reply) if sent => {
                     let response = reply.response.and_then(|response| response.response);
                     let key = (call.file.clone(), reply.id);
-                    if let Some((replica, request)) = open.remove(&key)
+                    if let Some((replica, request)) = pending.remove(&key)
                         && let Some(Response::Raft(raft)) = response
                     {
-                        self.asked.push(Asked {
+                        self.exchanges.push(RaftExchange {
                             replica,
                             request,
-                            answer: raft.body.to_vec(),
-                            answered_us: call.start_us,
+                            response: raft.body.to_vec(),
+                            responded_us: call.start_us,
                         });
                     }
                 }
@@ -177,7 +184,7 @@ impl NodeTrace {
     }
 
     /// Whether a write that contains `bytes` was synced before this time.
-    fn synced(&self, bytes: &[u8], before_us: u64) -> bool {
+    fn is_synced(&self, bytes: &[u8], before_us: u64) -> bool {
         let write = self
             .writes
             .iter()
@@ -192,14 +199,14 @@ impl NodeTrace {
 }
 
 /// The data that a call wrote at this offset of a write-ahead log, without the headers of blocks.
-fn without_headers(data: &[u8], behind: usize) -> Vec<u8> {
-    let at = (behind..).zip(data);
+fn strip_block_headers(data: &[u8], offset: usize) -> Vec<u8> {
+    let at = (offset..).zip(data);
     at.filter(|(at, _)| at % BLOCK_BYTES >= BLOCK_HEADER_BYTES)
         .map(|(_, byte)| *byte)
         .collect()
 }
 
-fn accepted(message: &[u8]) -> Option<String> {
+fn accepted_id(message: &[u8]) -> Option<String> {
     match ServerFrame::decode(message).ok()?.frame? {
         ServerMessage::Send(response) if response.status() == Status::Accepted => Some(response.id),
         _ => None,
@@ -211,20 +218,20 @@ fn contains(data: &[u8], bytes: &[u8]) -> bool {
 }
 
 /// Checks the traces against the rules. Also fails if a rule was never applied.
-pub(super) fn check(nodes: &[NodeTrace], ids: &[String]) -> Result<Seen> {
-    let mut seen = Seen::default();
+pub(super) fn check(nodes: &[NodeTrace], ids: &[String]) -> Result<CheckCounts> {
+    let mut counts = CheckCounts::default();
     for node in nodes {
-        for (id, left_us) in &node.accepted {
-            accepted_is_synced(nodes, id, *left_us)?;
-            seen.accepted += 1;
+        for (id, sent_us) in &node.accepted {
+            check_accepted(nodes, id, *sent_us)?;
+            counts.accepted += 1;
         }
-        for asked in &node.asked {
-            match &asked.request {
+        for exchange in &node.exchanges {
+            match &exchange.request {
                 Body::Append(entries) => {
-                    seen.appends += appends(node, asked, entries, ids)?;
+                    counts.appends += check_append(node, exchange, entries, ids)?;
                 }
                 Body::Vote(request) => {
-                    seen.votes += votes(node, asked, request)?;
+                    counts.votes += check_vote(node, exchange, request)?;
                 }
                 // Answers to pre-votes and snapshot chunks promise no synced data.
                 _ => {}
@@ -232,16 +239,16 @@ pub(super) fn check(nodes: &[NodeTrace], ids: &[String]) -> Result<Seen> {
         }
     }
     ensure!(
-        seen.accepted >= ids.len() && seen.appends >= ids.len() && seen.votes > 0,
-        "the traces do not contain enough answers: {seen:?}"
+        counts.accepted >= ids.len() && counts.appends >= ids.len() && counts.votes > 0,
+        "the traces do not contain enough answers: {counts:?}"
     );
-    Ok(seen)
+    Ok(counts)
 }
 
-fn accepted_is_synced(nodes: &[NodeTrace], id: &str, left_us: u64) -> Result<()> {
+fn check_accepted(nodes: &[NodeTrace], id: &str, sent_us: u64) -> Result<()> {
     let synced = nodes
         .iter()
-        .filter(|node| node.synced(id.as_bytes(), left_us));
+        .filter(|node| node.is_synced(id.as_bytes(), sent_us));
     let count = synced.count();
     ensure!(
         count >= MAJORITY,
@@ -252,12 +259,17 @@ fn accepted_is_synced(nodes: &[NodeTrace], id: &str, left_us: u64) -> Result<()>
 }
 
 /// Checks a follower's answer to received entries. Returns how many of the test's messages were among them.
-fn appends(node: &NodeTrace, asked: &Asked, entries: &[u8], ids: &[String]) -> Result<usize> {
-    let ours = ids.iter().filter(|id| contains(entries, id.as_bytes()));
+fn check_append(
+    node: &NodeTrace,
+    exchange: &RaftExchange,
+    entries: &[u8],
+    ids: &[String],
+) -> Result<usize> {
+    let test_ids = ids.iter().filter(|id| contains(entries, id.as_bytes()));
     let mut count = 0;
-    for id in ours {
+    for id in test_ids {
         ensure!(
-            node.synced(id.as_bytes(), asked.answered_us),
+            node.is_synced(id.as_bytes(), exchange.responded_us),
             "the answer of {} to the entry of {id} {NOT_SYNCED}",
             node.name
         );
@@ -268,22 +280,22 @@ fn appends(node: &NodeTrace, asked: &Asked, entries: &[u8], ids: &[String]) -> R
 
 /// Checks that a granted vote is in the log as it was requested, under the replica's id and the ordinal 1. A vote that is
 /// granted again need not be written again, and a rejected vote is not written.
-fn votes(node: &NodeTrace, asked: &Asked, request: &[u8]) -> Result<usize> {
+fn check_vote(node: &NodeTrace, exchange: &RaftExchange, request: &[u8]) -> Result<usize> {
     ensure!(
-        request.len() > VOTE_BYTES && asked.answer.len() > VOTE_BYTES,
+        request.len() > VOTE_BYTES && exchange.response.len() > VOTE_BYTES,
         "a vote request or its answer has an unexpected format"
     );
-    let granted = asked.answer[VOTE_BYTES] == 1;
+    let granted = exchange.response[VOTE_BYTES] == 1;
     if !granted {
         return Ok(0);
     }
     // Key and value, each after its length. The vote is between the value's version and its checksum.
     let mut row = vec![9];
-    row.extend(asked.replica.to_be_bytes());
+    row.extend(exchange.replica.to_be_bytes());
     row.extend([1, 1 + VOTE_BYTES as u8 + 4, 1]);
     row.extend(&request[..VOTE_BYTES]);
     ensure!(
-        node.synced(&row, asked.answered_us),
+        node.is_synced(&row, exchange.responded_us),
         "a vote of {} {NOT_SYNCED}",
         node.name
     );
@@ -293,7 +305,7 @@ fn votes(node: &NodeTrace, asked: &Asked, request: &[u8]) -> Result<usize> {
 /// Goal: a granted vote that was never written is detected, even beside a vote that was. Method: the log contains the vote
 /// of one replica. Another replica granted the same candidate its vote, too.
 #[test]
-fn each_granted_vote_needs_its_own_write() {
+fn each_granted_vote_requires_its_own_write() {
     const REPLICA: u64 = 7;
     let vote = [[1; VOTE_BYTES].as_slice(), &[1]].concat();
     let call = |name: &str, data: Vec<u8>, start_us| Call {
@@ -313,14 +325,14 @@ fn each_granted_vote_needs_its_own_write() {
     ];
     let ports = Ports { client: 1, peer: 2 };
     let node = NodeTrace::new("node-1", ports, calls, &KeyLog::default());
-    let votes = |replica, answered_us| {
-        let asked = Asked {
+    let votes = |replica, responded_us| {
+        let exchange = RaftExchange {
             replica,
             request: Body::Vote(vote.clone().into()),
-            answer: vote.clone(),
-            answered_us,
+            response: vote.clone(),
+            responded_us,
         };
-        votes(&node, &asked, &vote).map_err(|error| error.to_string())
+        check_vote(&node, &exchange, &vote).map_err(|error| error.to_string())
     };
     assert_eq!(votes(REPLICA, 30), Ok(1));
     let missing = Err(format!("a vote of node-1 {NOT_SYNCED}"));

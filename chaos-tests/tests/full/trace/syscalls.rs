@@ -19,27 +19,27 @@ pub(super) fn parse(text: &str) -> Vec<Call> {
     let mut unfinished: HashMap<&str, (u64, String)> = HashMap::new();
     let mut calls = Vec::new();
     for line in text.lines() {
-        let Some((thread, start_us, rest)) = head(line) else {
+        let Some((thread, start_us, rest)) = parse_prefix(line) else {
             continue;
         };
-        if let Some(begun) = rest.strip_suffix("<unfinished ...>") {
-            unfinished.insert(thread, (start_us, begun.to_owned()));
+        if let Some(first_half) = rest.strip_suffix("<unfinished ...>") {
+            unfinished.insert(thread, (start_us, first_half.to_owned()));
         } else if let Some((_, end)) = rest
             .strip_prefix("<... ")
             .and_then(|rest| rest.split_once(" resumed>"))
         {
-            if let Some((start_us, begun)) = unfinished.remove(thread) {
-                calls.extend(call(start_us, &(begun + end)));
+            if let Some((start_us, first_half)) = unfinished.remove(thread) {
+                calls.extend(parse_call(start_us, &(first_half + end)));
             }
         } else {
-            calls.extend(call(start_us, rest));
+            calls.extend(parse_call(start_us, rest));
         }
     }
     calls.sort_by_key(|call| call.start_us);
     calls
 }
 
-fn head(line: &str) -> Option<(&str, u64, &str)> {
+fn parse_prefix(line: &str) -> Option<(&str, u64, &str)> {
     let (thread, rest) = line.split_once(' ')?;
     let (time, rest) = rest.trim_start().split_once(' ')?;
     let (seconds, micros) = time.split_once('.')?;
@@ -47,31 +47,31 @@ fn head(line: &str) -> Option<(&str, u64, &str)> {
     Some((thread, start_us, rest))
 }
 
-fn call(start_us: u64, text: &str) -> Option<Call> {
+fn parse_call(start_us: u64, text: &str) -> Option<Call> {
     let (name, rest) = text.split_once('(')?;
     let (arguments, result) = rest.rsplit_once(") ")?;
     let result = result.trim_start().strip_prefix("= ")?;
-    let (value, took) = result.rsplit_once('<')?;
-    let took_us = took.trim_end().strip_suffix('>')?.replace('.', "");
+    let (value, duration) = result.rsplit_once('<')?;
+    let duration_us = duration.trim_end().strip_suffix('>')?.replace('.', "");
     let returned: i64 = value.split_whitespace().next()?.parse().ok()?;
     // A call that only looks at data, which another call then reads.
     if arguments.contains("MSG_PEEK") {
         return None;
     }
-    let file = file(arguments)?;
-    let mut data = strings(arguments);
+    let file = parse_file(arguments)?;
+    let mut data = parse_strings(arguments);
     data.truncate(returned.max(0) as usize);
     Some(Call {
         name: name.to_owned(),
         file,
         data,
         start_us,
-        end_us: start_us + took_us.parse::<u64>().ok()?,
+        end_us: start_us + duration_us.parse::<u64>().ok()?,
         succeeded: returned >= 0,
     })
 }
 
-fn file(arguments: &str) -> Option<String> {
+fn parse_file(arguments: &str) -> Option<String> {
     let label = arguments.split_once('<')?.1;
     if label.starts_with("TCP") {
         return Some(label.split_once("]>")?.0.to_owned());
@@ -81,7 +81,7 @@ fn file(arguments: &str) -> Option<String> {
 }
 
 /// All text between double quotes.
-fn strings(arguments: &str) -> Vec<u8> {
+fn parse_strings(arguments: &str) -> Vec<u8> {
     let quoted = arguments.split('"').skip(1).step_by(2);
     quoted.flat_map(unescape).collect()
 }
@@ -96,7 +96,7 @@ fn unescape(text: &str) -> Vec<u8> {
 
 /// Goal and method: parse a plain line, and a call that is interrupted by another thread, as strace writes them.
 #[test]
-fn lines_become_calls() {
+fn parses_plain_and_interrupted_calls() {
     let text = "\
 7 100.000010 sendto(4<TCP:[127.0.0.1:1->127.0.0.1:2]>, \"\\x68\\x69\", 2, 0, NULL, 0) = 2 <0.000003>
 7 100.000020 fdatasync(6<\\x2f\\x61> <unfinished ...>
@@ -104,7 +104,7 @@ fn lines_become_calls() {
 7 100.000040 <... fdatasync resumed>) = 0 <0.000021>
 ";
     let calls = parse(text);
-    let told: Vec<_> = calls
+    let actual: Vec<_> = calls
         .iter()
         .map(|call| {
             (
@@ -120,5 +120,5 @@ fn lines_become_calls() {
         ("fdatasync", "/a", b"", 41),
         ("write", "/a", b"b", 22),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(actual, expected);
 }

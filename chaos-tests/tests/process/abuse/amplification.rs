@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::requests::{Generator, RequestKind};
 use super::wire::Grpc;
-use super::{Barrier, hello, people, start};
+use super::{Barrier, add_users, hello, start};
 
 /// Requests of each kind in a flood.
 const REQUESTS: usize = 300;
@@ -31,10 +31,10 @@ async fn prepare(grpc: &Grpc, attacker: &Credentials, victims: &[String]) -> Res
             name: "victims".to_owned(),
             members: victims.to_vec(),
         };
-        grpc.expect(attacker, "CreateGroup", &create).await?;
+        grpc.call_ok(attacker, "CreateGroup", &create).await?;
     }
     let mut generator = Generator::new(victims.to_vec(), groups)?;
-    generator.to_groups = 0.8;
+    generator.group_ratio = 0.8;
     Ok(generator)
 }
 
@@ -63,7 +63,7 @@ async fn flood(
 }
 
 /// Returns the entries and the bytes in the queues of these users.
-async fn queued(cluster: &TestCluster, users: &[String]) -> Result<(u64, u64)> {
+async fn queue_usage(cluster: &TestCluster, users: &[String]) -> Result<(u64, u64)> {
     let users: BTreeSet<_> = users.iter().collect();
     let mut sum = (0, 0);
     let add = |account: roost_proto::admin::Account| {
@@ -76,7 +76,7 @@ async fn queued(cluster: &TestCluster, users: &[String]) -> Result<(u64, u64)> {
 }
 
 #[tokio::test]
-async fn no_request_writes_more_than_a_multiple_of_the_rates() -> Result<()> {
+async fn no_request_writes_more_than_a_multiple_of_the_rate_limits() -> Result<()> {
     const VICTIMS: u64 = 30;
     const MESSAGES_PER_SECOND: u64 = 10;
     const BYTES_PER_SECOND: u64 = 20_000;
@@ -90,22 +90,22 @@ async fn no_request_writes_more_than_a_multiple_of_the_rates() -> Result<()> {
     // Returns what one kind of request writes, in percent of the allowed entries or bytes.
     let measure = async |(number, kind): (usize, RequestKind)| {
         let first = number * (VICTIMS as usize + 1);
-        let mut victims = people(&cluster, first..first + VICTIMS as usize + 1).await?;
+        let mut victims = add_users(&cluster, first..first + VICTIMS as usize + 1).await?;
         let attacker = victims.remove(0);
         let victims: Vec<_> = victims.into_iter().map(|it| it.user).collect();
         let (grpc, mut barrier) = (
             Grpc::connect(&cluster).await?,
             Barrier::new(&cluster).await?,
         );
-        let began = Instant::now();
+        let started = Instant::now();
         let mut generator = prepare(&grpc, &attacker, &victims).await?;
         let changes = flood(&grpc, &attacker, &mut generator, &kind).await?;
         barrier.wait().await?;
         // The multiples of `docs/SECURITY.md`. A burst is 10 s, and the debt may be 1 s.
-        let seconds = 10 + 1 + began.elapsed().as_secs() + 1;
+        let seconds = 10 + 1 + started.elapsed().as_secs() + 1;
         let entries_max = 11 * MESSAGES_PER_SECOND * seconds + changes + IN_FLIGHT * 2 * VICTIMS;
         let bytes_max = 2 * BYTES_PER_SECOND * seconds + IN_FLIGHT * VICTIMS * ENTRY_BYTES;
-        let (entries, bytes) = queued(&cluster, &victims).await?;
+        let (entries, bytes) = queue_usage(&cluster, &victims).await?;
         let percent = (100 * entries / entries_max).max(100 * bytes / bytes_max);
         anyhow::Ok((percent, kind.name().to_owned()))
     };
@@ -115,19 +115,19 @@ async fn no_request_writes_more_than_a_multiple_of_the_rates() -> Result<()> {
     println!("percent of the limit: {:?}", &percents[..5]);
     ensure!(percents[0].0 <= 100, "a flood exceeds the limit");
     ensure!(percents[0].0 >= 25, "no flood comes near the limit");
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// Method: the attacker collects many groups at no cost, and then leaves them all at once. Whatever
 /// groups are left, the deletion of the account leaves with one notice per member.
 #[tokio::test]
-async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
+async fn leaving_many_groups_stays_within_the_rate_limit() -> Result<()> {
     const GROUPS: u64 = 100;
     const VICTIMS: u64 = 30;
     const MESSAGES_PER_SECOND: u64 = 2;
     let rates = format!("[session]\nmessages_per_second = {MESSAGES_PER_SECOND}");
     let (cluster, _phones) = start(Setup::nodes(1).shards(1).toml(rates)).await?;
-    let users = people(&cluster, 0..VICTIMS as usize + 1).await?;
+    let users = add_users(&cluster, 0..VICTIMS as usize + 1).await?;
     let members: Vec<_> = users.iter().map(|it| it.user.clone()).collect();
     let (attacker, victims) = (&users[0], &members[1..]);
     let (grpc, mut barrier) = (
@@ -141,10 +141,10 @@ async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
             name: "victims".to_owned(),
             members: members.clone(),
         };
-        grpc.expect(&barrier.owner, "CreateGroup", &create).await?;
+        grpc.call_ok(&barrier.owner, "CreateGroup", &create).await?;
     }
     barrier.wait().await?;
-    let (before, began) = (queued(&cluster, victims).await?.0, Instant::now());
+    let (before, started) = (queue_usage(&cluster, victims).await?.0, Instant::now());
 
     let leave = async |group: &String| {
         let leave = ChangeGroupRequest {
@@ -160,8 +160,8 @@ async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
         ensure!(may_retry, "{error:?}");
     }
     barrier.wait().await?;
-    let entries = queued(&cluster, victims).await?.0 - before;
-    let seconds = 10 + 1 + began.elapsed().as_secs() + 1;
+    let entries = queue_usage(&cluster, victims).await?.0 - before;
+    let seconds = 10 + 1 + started.elapsed().as_secs() + 1;
     let entries_max = 11 * MESSAGES_PER_SECOND * seconds + 4 * 2 * VICTIMS;
     ensure!(
         (VICTIMS..=entries_max).contains(&entries),
@@ -172,11 +172,11 @@ async fn leaving_many_groups_stays_within_the_rate() -> Result<()> {
         user: attacker.user.clone(),
         ..DeleteAccountRequest::default()
     };
-    grpc.expect(attacker, "DeleteAccount", &delete).await?;
+    grpc.call_ok(attacker, "DeleteAccount", &delete).await?;
     barrier.wait().await?;
-    let entries = queued(&cluster, victims).await?.0 - before;
+    let entries = queue_usage(&cluster, victims).await?.0 - before;
     ensure!(entries == GROUPS * VICTIMS, "{entries} entries in all");
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 #[tokio::test]
@@ -191,7 +191,7 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
     let kinds = RequestKind::all();
     let send = kinds.iter().find(|kind| kind.name() == "send");
     let attack = async |(number, kind)| {
-        let pair = people(&cluster, 2 * number..2 * number + 2).await?;
+        let pair = add_users(&cluster, 2 * number..2 * number + 2).await?;
         let (attacker, victim) = (&pair[0], [pair[1].user.clone()]);
         let grpc = Grpc::connect(&cluster).await?;
         let mut generator = prepare(&grpc, attacker, &victim).await?;
@@ -204,17 +204,17 @@ async fn no_request_takes_more_than_a_fair_share_of_a_queue() -> Result<()> {
     let attacks = stream::iter(kinds.iter().enumerate()).map(attack);
     let victims: Vec<_> = attacks.buffered(8).try_collect().await?;
     Barrier::new(&cluster).await?.wait().await?;
-    let mut excesses = Vec::new();
+    let mut violations = Vec::new();
     for (kind, victim) in kinds.iter().zip(victims) {
-        let (entries, _) = queued(&cluster, &victim).await?;
+        let (entries, _) = queue_usage(&cluster, &victim).await?;
         ensure!(
             entries > ENTRIES_MAX / 4,
             "the flood is too weak: {entries}"
         );
         if entries > SHARE {
-            excesses.push(format!("{}: {entries} of {SHARE} entries", kind.name()));
+            violations.push(format!("{}: {entries} of {SHARE} entries", kind.name()));
         }
     }
-    ensure!(excesses.is_empty(), "{excesses:#?}");
-    cluster.forget().await
+    ensure!(violations.is_empty(), "{violations:#?}");
+    cluster.tear_down().await
 }

@@ -16,7 +16,7 @@ use roost_proto::v1::server_frame::Frame as Out;
 
 use super::requests::{Generator, RequestKind};
 use super::wire::{Grpc, frame};
-use super::{hello, log_in_xmpp, people, phone, query, start};
+use super::{add_users, hello, log_in_xmpp, phone, query, start};
 
 /// Settings that let a test choose its address, with the default SMS budget.
 pub(super) const BEHIND_PROXY: &str = r#"
@@ -31,7 +31,7 @@ pub(super) async fn request_pin(
 ) -> Result<Result<RequestPinRequest, roost_proto::v1::Error>> {
     let request = RequestPinRequest {
         phone: phone(number),
-        secret: roost_client::Credentials::draw_key(),
+        secret: roost_client::Credentials::generate_key(),
         country: String::new(),
     };
     let response = grpc.call(None, "RequestPin", &request).await?;
@@ -41,7 +41,7 @@ pub(super) async fn request_pin(
 /// Method: a stranger repeats every call, with few numbers and each secret twice, so that most are
 /// rejected or change nothing. Then others use up the rest of the budget.
 #[tokio::test]
-async fn only_sms_that_are_sent_count() -> Result<()> {
+async fn only_sent_sms_count_against_the_budget() -> Result<()> {
     const PER_DAY: usize = 50;
     let setup = Setup::nodes(1).toml(format!("[sms]\nper_day_max = {PER_DAY}"));
     let (cluster, _phones) = start(setup).await?;
@@ -69,11 +69,11 @@ async fn only_sms_that_are_sent_count() -> Result<()> {
         sent > 0 && sent + others == PER_DAY,
         "{sent} SMS, then {others} of {PER_DAY}"
     );
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 #[tokio::test]
-async fn no_form_of_address_gets_more_than_its_share_of_the_sms() -> Result<()> {
+async fn sms_fair_share_applies_to_every_address_format() -> Result<()> {
     const SHARE: usize = 30;
     // Each makes a new address of one customer.
     let sources: [fn(usize) -> String; 6] = [
@@ -89,18 +89,18 @@ async fn no_form_of_address_gets_more_than_its_share_of_the_sms() -> Result<()> 
     for source in sources {
         let mut granted = 0;
         for (n, number) in (0..2 * SHARE).zip(&mut numbers) {
-            let client = proxy.forwarding(&source(n));
+            let client = proxy.with_forwarded_for(&source(n));
             granted += usize::from(request_pin(&client, number).await?.is_ok());
         }
         ensure!(granted == SHARE, "{}: {granted} SMS", source(1));
     }
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// Method: one user logs in on more connections than the port has room for, with and without a
 /// session. Then others connect.
 #[tokio::test]
-async fn one_user_cannot_occupy_a_port() -> Result<()> {
+async fn one_user_cannot_exhaust_the_connection_limit() -> Result<()> {
     // The port has room for 1,024 connections besides the sessions.
     const CONNECTIONS: usize = 1_200;
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
@@ -110,11 +110,11 @@ async fn one_user_cannot_occupy_a_port() -> Result<()> {
     };
     rustix::process::setrlimit(rustix::process::Resource::Nofile, files)?;
     let (cluster, _phones) = start(Setup::nodes(1).toml("[session]\nsessions_max = 20")).await?;
-    let users = people(&cluster, 0..4).await?;
+    let users = add_users(&cluster, 0..4).await?;
     let attacker = &users[0];
     let occupy = async |_| {
         let grpc = Grpc::connect(&cluster).await?;
-        grpc.expect(attacker, "ListDevices", &ListDevicesRequest {})
+        grpc.call_ok(attacker, "ListDevices", &ListDevicesRequest {})
             .await?;
         anyhow::Ok((grpc.session(hello(attacker, false)).await, grpc))
     };
@@ -125,11 +125,11 @@ async fn one_user_cannot_occupy_a_port() -> Result<()> {
         let grpc = Grpc::connect(&cluster).await?;
         held.push(Ok((Ok(grpc.session(hello(other, true)).await?), grpc)));
     }
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// Returns the paths of the links for uploading and downloading a new file (XEP-0363).
-pub(super) async fn links(owner: &mut XmppClient, bytes: usize) -> Result<(String, String)> {
+pub(super) async fn request_slot(owner: &mut XmppClient, bytes: usize) -> Result<(String, String)> {
     let request = format!(
         "<iq type='get' id='slot' to='localhost'>\
          <request xmlns='urn:xmpp:http:upload:0' filename='a' size='{bytes}'/></iq>"
@@ -149,40 +149,46 @@ pub(super) async fn upload(cluster: &TestCluster, path: &str, bytes: usize) -> R
 
 /// Method: one address starts downloads of several users' files, and reads none.
 #[tokio::test]
-async fn one_network_gets_few_transfers_however_many_links_it_has() -> Result<()> {
+async fn limits_transfers_per_network_across_all_links() -> Result<()> {
     const SHARE: usize = 64;
     const FILE_BYTES: usize = 2 << 20;
     let (cluster, _phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
     let mut started = Vec::new();
-    for owner in people(&cluster, 0..3).await? {
-        let (put, get) = links(&mut log_in_xmpp(&cluster, &owner).await?, FILE_BYTES).await?;
+    for owner in add_users(&cluster, 0..3).await? {
+        let (put, get) =
+            request_slot(&mut log_in_xmpp(&cluster, &owner).await?, FILE_BYTES).await?;
         upload(&cluster, &put, FILE_BYTES).await?;
         let stream = super::wire::connect(&cluster, cluster.local.node(1).client_address()).await?;
-        let attacker = Grpc::over(stream, 1).await?.forwarding("192.0.2.1");
+        let attacker = Grpc::from_stream(stream, 1)
+            .await?
+            .with_forwarded_for("192.0.2.1");
         for _ in 0..SHARE / 2 {
             started.push(attacker.http("GET", &get, Bytes::new()).await?);
         }
     }
     started.retain(|response| response.status().is_success());
     ensure!(started.len() == SHARE, "{} downloads", started.len());
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// Method: if the rate were shared between transfers, the largest upload would end last.
 #[tokio::test]
-async fn the_upload_rate_is_shared_between_users() -> Result<()> {
+async fn upload_bandwidth_is_shared_fairly_between_users() -> Result<()> {
     const UPLOADS: usize = 16;
     const FILE_BYTES: usize = 512 << 10;
     let setup = Setup::nodes(1).toml("[media]\nupload_bytes_per_second = 2000000");
     let (cluster, _phones) = start(setup).await?;
-    let users = people(&cluster, 0..2).await?;
+    let users = add_users(&cluster, 0..2).await?;
     let mut attacker = log_in_xmpp(&cluster, &users[0]).await?;
     let mut paths = Vec::new();
     for _ in 0..UPLOADS {
-        paths.push((links(&mut attacker, FILE_BYTES).await?.0, FILE_BYTES));
+        paths.push((request_slot(&mut attacker, FILE_BYTES).await?.0, FILE_BYTES));
     }
     let mut victim = log_in_xmpp(&cluster, &users[1]).await?;
-    paths.push((links(&mut victim, 2 * FILE_BYTES).await?.0, 2 * FILE_BYTES));
+    paths.push((
+        request_slot(&mut victim, 2 * FILE_BYTES).await?.0,
+        2 * FILE_BYTES,
+    ));
     let completed = Cell::new(0);
     let uploads = paths.iter().map(async |(path, bytes)| {
         upload(&cluster, path, *bytes).await?;
@@ -190,12 +196,12 @@ async fn the_upload_rate_is_shared_between_users() -> Result<()> {
     });
     let ranks = try_join_all(uploads).await?;
     ensure!(ranks[UPLOADS] < UPLOADS / 4, "{ranks:?}");
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// Method: two nodes have nothing to do, and at the third a service opens 1,000 sessions.
 #[tokio::test]
-async fn the_sessions_of_one_user_make_a_node_send_nobody_away() -> Result<()> {
+async fn sessions_of_one_user_do_not_trigger_rebalancing() -> Result<()> {
     /// Balancing starts after 5 s, and looks at the last 4 s.
     const BALANCING_MS: u64 = 12_000;
     let cluster = TestCluster::start(Setup::nodes(3)).await?;
@@ -204,8 +210,8 @@ async fn the_sessions_of_one_user_make_a_node_send_nobody_away() -> Result<()> {
         cluster.add_device("bot", "program").await?,
     );
     let mut bystanders = Vec::new();
-    for person in people(&cluster, 0..20).await? {
-        bystanders.push(grpc.session(hello(&person, false)).await?);
+    for user in add_users(&cluster, 0..20).await? {
+        bystanders.push(grpc.session(hello(&user, false)).await?);
     }
     let sessions = stream::iter(0..1_000).map(async |_| {
         let grpc = Grpc::connect(&cluster).await?;
@@ -215,8 +221,8 @@ async fn the_sessions_of_one_user_make_a_node_send_nobody_away() -> Result<()> {
     tokio::time::sleep(std::time::Duration::from_millis(BALANCING_MS)).await;
     for session in &mut bystanders {
         session.send(&frame(In::Ping(Ping::default())));
-        let frame = session.expect().await?;
+        let frame = session.expect_frame().await?;
         ensure!(matches!(frame, Out::Pong(_)), "{frame:?}");
     }
-    cluster.forget().await
+    cluster.tear_down().await
 }

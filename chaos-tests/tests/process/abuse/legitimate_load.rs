@@ -11,12 +11,12 @@ use roost_proto::v1::server_frame::Frame as Out;
 
 use super::budgets::{BEHIND_PROXY, request_pin};
 use super::wire::{Grpc, frame};
-use super::{accounts, hello, people, phone, start};
+use super::{accounts, add_users, hello, phone, start};
 
 #[tokio::test]
-async fn a_gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
+async fn gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&cluster, 0..100).await?;
+    let users = add_users(&cluster, 0..100).await?;
     // The node finds all requests at once.
     cluster.local.node(1).pause()?;
     let grpc = Grpc::connect(&cluster).await?;
@@ -26,17 +26,17 @@ async fn a_gateway_reconnects_100_sessions_on_one_connection() -> Result<()> {
         sessions.push(grpc.start_session(&hello).await?);
     }
     cluster.local.node(1).resume()?;
-    for first in try_join_all(sessions.iter_mut().map(|it| it.expect())).await? {
+    for first in try_join_all(sessions.iter_mut().map(|it| it.expect_frame())).await? {
         ensure!(matches!(first, Out::Welcome(_)), "{first:?}");
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Method: the calls have no retries, so none of them had to wait.
 #[tokio::test]
-async fn five_hundred_people_open_one_invitation_link() -> Result<()> {
+async fn five_hundred_users_join_through_one_invite_link() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&cluster, 0..501).await?;
+    let users = add_users(&cluster, 0..501).await?;
     let owner = accounts(&cluster)?.login(&users[0])?;
     let group = owner.create_group("Festival", Vec::new()).await?.group;
     let join = roost_proto::accounts::JoinGroupRequest {
@@ -45,19 +45,19 @@ async fn five_hundred_people_open_one_invitation_link() -> Result<()> {
     };
     let joins = stream::iter(&users[1..]).map(async |user| {
         let grpc = Grpc::connect(&cluster).await?;
-        grpc.expect(user, "JoinGroup", &join).await
+        grpc.call_ok(user, "JoinGroup", &join).await
     });
     let _: Vec<_> = joins.buffer_unordered(50).try_collect().await?;
     ensure!(owner.group(&group).await?.members.len() == users.len());
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Method: the address book takes the whole lookup budget. The later groups exceed the teacher's
 /// rate, so the client library has to wait.
 #[tokio::test]
-async fn a_teacher_creates_several_groups_from_the_same_500_contacts() -> Result<()> {
+async fn teacher_creates_several_groups_from_the_same_500_contacts() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&cluster, 0..501).await?;
+    let users = add_users(&cluster, 0..501).await?;
     let teacher = accounts(&cluster)?.login(&users[500])?;
     let mut found = Vec::new();
     for numbers in [0..500, 1_000..1_800, 2_000..2_800] {
@@ -68,15 +68,17 @@ async fn a_teacher_creates_several_groups_from_the_same_500_contacts() -> Result
     for _ in 0..5 {
         teacher.create_group("School", members.clone()).await?;
     }
-    cluster.pass().await
+    cluster.finish().await
 }
 
 /// Method: 20 people at a time, without retries. Every tenth needs a second SMS.
 #[tokio::test]
-async fn an_office_of_300_signs_up_from_one_address() -> Result<()> {
+async fn office_of_300_signs_up_from_one_address() -> Result<()> {
     let (cluster, phones) = start(Setup::nodes(1).toml(BEHIND_PROXY)).await?;
     let sign_up = async |number| {
-        let office = Grpc::connect(&cluster).await?.forwarding("192.0.2.1");
+        let office = Grpc::connect(&cluster)
+            .await?
+            .with_forwarded_for("192.0.2.1");
         let rejected = |error| anyhow!("person {number}: {error:?}");
         if number % 10 == 0 {
             let mistyped = request_pin(&office, 1_000 + number).await?;
@@ -84,11 +86,11 @@ async fn an_office_of_300_signs_up_from_one_address() -> Result<()> {
         }
         let request = request_pin(&office, number).await?.map_err(rejected)?;
         let verify = VerifyPinRequest {
-            pin: phones.pin(&request.phone, 0).await?,
+            pin: phones.wait_for_pin(&request.phone, 0).await?,
             user: request.phone,
             secret: request.secret,
             device_name: "phone".to_owned(),
-            key: Credentials::draw_key(),
+            key: Credentials::generate_key(),
             ..VerifyPinRequest::default()
         };
         office
@@ -101,5 +103,5 @@ async fn an_office_of_300_signs_up_from_one_address() -> Result<()> {
         signed_up = all.try_collect::<Vec<_>>() => drop(signed_up?),
         () = phones.receive() => {}
     }
-    cluster.pass().await
+    cluster.finish().await
 }

@@ -25,14 +25,14 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::budgets::{links, upload};
+use super::budgets::{request_slot, upload};
 use super::requests::PROTOCOL;
 use super::wire::{self, Duplex, Grpc, exchange, frame, framed, websocket_frame};
-use super::{accounts, hello, log_in_xmpp, people, send_texts, start};
+use super::{accounts, add_users, hello, log_in_xmpp, send_texts, start};
 use crate::invalid_connections::PREFACE;
 
 /// The limits of `docs/SECURITY.md` for a hostile connection with at most one session, in KiB.
-const STRANGER_KIB_MAX: u64 = 2 << 10;
+const UNAUTHENTICATED_KIB_MAX: u64 = 2 << 10;
 const USER_KIB_MAX: u64 = 12 << 10;
 
 /// The same while a user has the maximum number of large responses in progress.
@@ -41,11 +41,11 @@ const LARGE_READS_KIB_MAX: u64 = 32 << 10;
 const LARGE_READS: &str = "unread lists of pictures";
 
 /// The average over all devices of a user that do not read their messages.
-const FURTHER_DEVICE_KIB_MAX: u64 = 2 << 10;
+const EXTRA_DEVICE_KIB_MAX: u64 = 2 << 10;
 
 /// The average over all sessions of a user that hold an incomplete frame, and over all of a user's
 /// unread downloads.
-const FURTHER_REQUEST_KIB_MAX: u64 = 512;
+const EXTRA_REQUEST_KIB_MAX: u64 = 512;
 
 /// Hostile connections per case, and the bytes that each tries to send.
 const CONNECTIONS: usize = 6;
@@ -58,10 +58,10 @@ const BLOCKED_AFTER: Duration = Duration::from_millis(500);
 const STREAMS: usize = 3_000;
 
 /// Users with the largest possible picture, enough for the largest response.
-const PICTURES: usize = 32;
+const AVATARS: usize = 32;
 
 /// Whatever keeps a connection open.
-type Held = Box<dyn Any>;
+type ConnectionGuard = Box<dyn Any>;
 
 /// A way to have a session.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -103,8 +103,12 @@ async fn add_device(
     Ok(User { device, password })
 }
 
-async fn users(cluster: &TestCluster, transport: Transport, count: usize) -> Result<Vec<User>> {
-    let phones = people(cluster, 0..count).await?;
+async fn add_transport_users(
+    cluster: &TestCluster,
+    transport: Transport,
+    count: usize,
+) -> Result<Vec<User>> {
+    let phones = add_users(cluster, 0..count).await?;
     let users = stream::iter(&phones).map(|phone| add_device(cluster, transport, phone, 0));
     users.buffered(32).try_collect().await
 }
@@ -162,10 +166,10 @@ impl Transport {
     }
 
     /// Opens a session that receives its queue, and then stops reading.
-    async fn session(self, cluster: &TestCluster, user: &User) -> Result<Held> {
+    async fn session(self, cluster: &TestCluster, user: &User) -> Result<ConnectionGuard> {
         if self == Self::Grpc {
             let stream = wire::connect(cluster, cluster.local.node(1).client_address()).await?;
-            let grpc = Grpc::over(stream, 1 << 10).await?;
+            let grpc = Grpc::from_stream(stream, 1 << 10).await?;
             return Ok(Box::new(grpc.session(hello(&user.device, true)).await?));
         }
         let mut stream = self.open(cluster, Some(user)).await?;
@@ -238,7 +242,7 @@ impl Transport {
 }
 
 /// Writes `prefix` and then `repeated`, until the node stops reading or closes the connection.
-async fn flood(mut stream: Box<dyn Duplex>, prefix: &[u8], repeated: &[u8]) -> Held {
+async fn flood(mut stream: Box<dyn Duplex>, prefix: &[u8], repeated: &[u8]) -> ConnectionGuard {
     let chunk = repeated.repeat((64_usize << 10).div_ceil(repeated.len()));
     let chunks = std::iter::repeat_n(&chunk[..], FLOOD_BYTES / chunk.len());
     for bytes in [prefix].into_iter().chain(chunks) {
@@ -251,12 +255,12 @@ async fn flood(mut stream: Box<dyn Duplex>, prefix: &[u8], repeated: &[u8]) -> H
 }
 
 /// Measures the growth of a node's peak memory.
-struct Probe {
+struct MemoryProbe {
     cluster: TestCluster,
     before_kib: u64,
 }
 
-impl Probe {
+impl MemoryProbe {
     async fn start() -> Result<Self> {
         let (cluster, _) = start(Setup::nodes(1).shards(1).tls()).await?;
         Ok(Self {
@@ -274,20 +278,26 @@ impl Probe {
     }
 
     /// Stops the node. Returns a complaint if its connections took more than `kib_max` each.
-    async fn check(self, case: &str, held: Vec<Held>, kib_max: u64) -> Result<Option<String>> {
+    async fn check(
+        self,
+        case: &str,
+        held: Vec<ConnectionGuard>,
+        kib_max: u64,
+    ) -> Result<Option<String>> {
         // The node may still be reading from the kernel's buffers.
         let mut peak_kib = 0;
         for _ in 0..100 {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            let before = std::mem::replace(&mut peak_kib, self.cluster.highest_memory_kib(1)?);
+            let before = std::mem::replace(&mut peak_kib, self.cluster.peak_memory_kib(1)?);
             if before == peak_kib {
                 break;
             }
         }
-        let each_kib = peak_kib.saturating_sub(self.before_kib) / held.len() as u64;
-        println!("{case}: {each_kib} KiB per connection");
-        self.cluster.forget().await?;
-        Ok((each_kib > kib_max).then(|| format!("{case}: {each_kib} of {kib_max} KiB")))
+        let per_connection_kib = peak_kib.saturating_sub(self.before_kib) / held.len() as u64;
+        println!("{case}: {per_connection_kib} KiB per connection");
+        self.cluster.tear_down().await?;
+        Ok((per_connection_kib > kib_max)
+            .then(|| format!("{case}: {per_connection_kib} of {kib_max} KiB")))
     }
 }
 
@@ -302,38 +312,38 @@ fn assumed_session_kib() -> Result<u64> {
 }
 
 #[tokio::test]
-async fn an_idle_session_takes_no_more_than_the_limit_of_sessions_assumes() -> Result<()> {
+async fn idle_session_fits_the_memory_assumed_by_sessions_max() -> Result<()> {
     const WARM_UP: usize = 50;
     const SESSIONS: usize = 400;
-    let mut excesses = Vec::new();
+    let mut violations = Vec::new();
     for transport in TRANSPORTS {
-        let mut probe = Probe::start().await?;
-        let users = users(&probe.cluster, transport, WARM_UP + SESSIONS).await?;
-        let connect = async |cluster: &TestCluster, users: &[User]| -> Result<Vec<Held>> {
-            let sessions = stream::iter(users).map(|user| transport.session(cluster, user));
-            sessions.buffered(10).try_collect().await
-        };
+        let mut probe = MemoryProbe::start().await?;
+        let users = add_transport_users(&probe.cluster, transport, WARM_UP + SESSIONS).await?;
+        let connect =
+            async |cluster: &TestCluster, users: &[User]| -> Result<Vec<ConnectionGuard>> {
+                let sessions = stream::iter(users).map(|user| transport.session(cluster, user));
+                sessions.buffered(10).try_collect().await
+            };
         let _warm = connect(&probe.cluster, &users[..WARM_UP]).await?;
         probe.reset()?;
         let held = connect(&probe.cluster, &users[WARM_UP..]).await?;
         let case = format!("{transport:?}");
-        excesses.extend(probe.check(&case, held, assumed_session_kib()?).await?);
+        violations.extend(probe.check(&case, held, assumed_session_kib()?).await?);
     }
-    ensure!(excesses.is_empty(), "{excesses:#?}");
+    ensure!(violations.is_empty(), "{violations:#?}");
     Ok(())
 }
 
 /// Method: the queues hold more than a window of the text that XML escapes most. Then several
 /// users connect one device each, or one user all of theirs.
 #[tokio::test]
-async fn unread_messages_take_bounded_memory_on_every_transport() -> Result<()> {
-    let mut excesses = Vec::new();
+async fn unread_messages_use_bounded_memory_on_every_transport() -> Result<()> {
+    let mut violations = Vec::new();
     for transport in TRANSPORTS {
-        for (accounts, devices, kib_max) in [(2, 1, USER_KIB_MAX), (1, 30, FURTHER_DEVICE_KIB_MAX)]
-        {
-            let mut probe = Probe::start().await?;
+        for (accounts, devices, kib_max) in [(2, 1, USER_KIB_MAX), (1, 30, EXTRA_DEVICE_KIB_MAX)] {
+            let mut probe = MemoryProbe::start().await?;
             let (cluster, mut users) = (&probe.cluster, Vec::new());
-            for pair in people(cluster, 0..2 * accounts).await?.chunks(2) {
+            for pair in add_users(cluster, 0..2 * accounts).await?.chunks(2) {
                 for number in 0..devices {
                     users.push(add_device(cluster, transport, &pair[0], number).await?);
                 }
@@ -345,41 +355,43 @@ async fn unread_messages_take_bounded_memory_on_every_transport() -> Result<()> 
                 .map(|user| transport.session(&probe.cluster, user));
             let held = try_join_all(sessions).await?;
             let case = format!("{transport:?}, {devices} devices");
-            excesses.extend(probe.check(&case, held, kib_max).await?);
+            violations.extend(probe.check(&case, held, kib_max).await?);
         }
     }
-    ensure!(excesses.is_empty(), "{excesses:#?}");
+    ensure!(violations.is_empty(), "{violations:#?}");
     Ok(())
 }
 
 #[tokio::test]
-async fn floods_and_endless_requests_take_bounded_memory_on_every_transport() -> Result<()> {
-    let mut excesses = Vec::new();
+async fn floods_and_endless_requests_use_bounded_memory_on_every_transport() -> Result<()> {
+    let mut violations = Vec::new();
     for transport in &TRANSPORTS[1..] {
         for (name, prefix, repeated) in transport.floods() {
-            for (logs_in, kib_max) in [(false, STRANGER_KIB_MAX), (true, USER_KIB_MAX)] {
-                let mut probe = Probe::start().await?;
-                let users = users(&probe.cluster, *transport, CONNECTIONS).await?;
+            for (is_authenticated, kib_max) in
+                [(false, UNAUTHENTICATED_KIB_MAX), (true, USER_KIB_MAX)]
+            {
+                let mut probe = MemoryProbe::start().await?;
+                let users = add_transport_users(&probe.cluster, *transport, CONNECTIONS).await?;
                 probe.reset()?;
                 let floods = users.iter().map(async |user| {
                     let stream = transport
-                        .open(&probe.cluster, logs_in.then_some(user))
+                        .open(&probe.cluster, is_authenticated.then_some(user))
                         .await?;
                     anyhow::Ok(flood(stream, &prefix, &repeated).await)
                 });
                 let held = try_join_all(floods).await?;
-                let case = format!("{transport:?}, {name}, login {logs_in}");
-                excesses.extend(probe.check(&case, held, kib_max).await?);
+                let case = format!("{transport:?}, {name}, login {is_authenticated}");
+                violations.extend(probe.check(&case, held, kib_max).await?);
             }
         }
     }
-    ensure!(excesses.is_empty(), "{excesses:#?}");
+    ensure!(violations.is_empty(), "{violations:#?}");
     Ok(())
 }
 
 /// The behavior of a hostile gRPC client on each stream of one connection.
 #[derive(Clone, Debug)]
-enum Streams {
+enum StreamAttack {
     /// Calls these methods in turn with a request that lacks its last byte.
     Incomplete(Vec<String>),
     /// Calls these methods in turn with this request, and does not read the responses.
@@ -388,7 +400,7 @@ enum Streams {
     Session(Vec<u8>),
 }
 
-impl Streams {
+impl StreamAttack {
     fn all(user: &str) -> Vec<(String, Self)> {
         let path = |it: prost_reflect::MethodDescriptor| {
             format!("/{}/{}", it.parent_service().full_name(), it.name())
@@ -419,7 +431,7 @@ impl Streams {
         let own = Self::Unread(profile, user.to_owned().encode_to_vec());
         all.push(("unread pictures".to_owned(), own));
         let profiles = vec!["/roost.accounts.v1.Accounts/GetProfiles".to_owned()];
-        let users = (0..PICTURES).map(super::phone).collect();
+        let users = (0..AVATARS).map(super::phone).collect();
         let many = Self::Unread(profiles, GetProfilesRequest { users }.encode_to_vec());
         all.push((LARGE_READS.to_owned(), many));
         let floods = Transport::Grpc.floods().into_iter();
@@ -427,12 +439,16 @@ impl Streams {
         all
     }
 
-    async fn run(&self, cluster: &TestCluster, device: Option<&Credentials>) -> Result<Held> {
+    async fn run(
+        &self,
+        cluster: &TestCluster,
+        device: Option<&Credentials>,
+    ) -> Result<ConnectionGuard> {
         let stream = wire::connect(cluster, cluster.local.node(1).client_address()).await?;
         // A window of one byte makes the node produce each response, and keeps it from sending it.
-        let grpc = Grpc::over(stream, 1).await?;
+        let grpc = Grpc::from_stream(stream, 1).await?;
         if let Some(device) = device {
-            grpc.expect(device, "ListDevices", &ListDevicesRequest {})
+            grpc.call_ok(device, "ListDevices", &ListDevicesRequest {})
                 .await?;
         }
         let (paths, body, is_complete) = match self {
@@ -458,105 +474,107 @@ impl Streams {
             };
             drop(request.send_data(body.clone(), is_complete));
             // Waiting for some responses keeps the node busy with requests that it accepts.
-            let waits = is_complete && streams.len() % 50 == 0;
-            let head = match waits {
+            let should_wait = is_complete && streams.len() % 50 == 0;
+            let response_head = match should_wait {
                 true => timeout(BLOCKED_AFTER, &mut response).await.ok(),
                 false => None,
             };
-            streams.push((head, response, request));
+            streams.push((response_head, response, request));
         }
         Ok(Box::new(streams))
     }
 }
 
 #[tokio::test]
-async fn open_and_unread_calls_take_bounded_memory_for_every_method() -> Result<()> {
-    let mut excesses = Vec::new();
-    for (name, streams) in Streams::all(&super::phone(0)) {
+async fn incomplete_and_unread_calls_use_bounded_memory_for_every_method() -> Result<()> {
+    let mut violations = Vec::new();
+    for (name, streams) in StreamAttack::all(&super::phone(0)) {
         let user_kib_max = match name.as_str() {
             LARGE_READS => LARGE_READS_KIB_MAX,
             _ => USER_KIB_MAX,
         };
-        for (logs_in, kib_max) in [(false, STRANGER_KIB_MAX), (true, user_kib_max)] {
-            let mut probe = Probe::start().await?;
-            let devices = people(&probe.cluster, 0..PICTURES).await?;
+        for (is_authenticated, kib_max) in [(false, UNAUTHENTICATED_KIB_MAX), (true, user_kib_max)]
+        {
+            let mut probe = MemoryProbe::start().await?;
+            let devices = add_users(&probe.cluster, 0..AVATARS).await?;
             let profile = Profile {
                 avatar: vec![7; 64 << 10].into(),
                 ..Profile::default()
             };
             let grpc = Grpc::connect(&probe.cluster).await?;
             for device in &devices {
-                grpc.expect(device, "SetProfile", &profile).await?;
+                grpc.call_ok(device, "SetProfile", &profile).await?;
             }
             probe.reset()?;
             let runs = devices.iter().take(CONNECTIONS);
-            let runs = runs.map(|device| streams.run(&probe.cluster, logs_in.then_some(device)));
+            let runs =
+                runs.map(|device| streams.run(&probe.cluster, is_authenticated.then_some(device)));
             let held = try_join_all(runs).await?;
-            let case = format!("{name}, login {logs_in}");
-            excesses.extend(probe.check(&case, held, kib_max).await?);
+            let case = format!("{name}, login {is_authenticated}");
+            violations.extend(probe.check(&case, held, kib_max).await?);
         }
     }
-    ensure!(excesses.is_empty(), "{excesses:#?}");
+    ensure!(violations.is_empty(), "{violations:#?}");
     Ok(())
 }
 
 /// Method: one user opens nearly all of their sessions on one connection. Each gets the beginning
 /// of a frame of the largest size that the node accepts, or of a larger one.
 #[tokio::test]
-async fn incomplete_frames_in_many_sessions_take_bounded_memory() -> Result<()> {
+async fn incomplete_frames_in_many_sessions_use_bounded_memory() -> Result<()> {
     const SESSIONS: usize = 60;
-    let mut excesses = Vec::new();
+    let mut violations = Vec::new();
     for frame_bytes in [190_000, 1_000_000] {
-        let mut probe = Probe::start().await?;
-        let device = people(&probe.cluster, 0..1).await?.remove(0);
+        let mut probe = MemoryProbe::start().await?;
+        let device = add_users(&probe.cluster, 0..1).await?.remove(0);
         let grpc = Grpc::connect(&probe.cluster).await?;
         let incomplete = framed(&vec![0; frame_bytes]).slice(..frame_bytes);
         probe.reset()?;
-        let mut held: Vec<Held> = Vec::new();
+        let mut held: Vec<ConnectionGuard> = Vec::new();
         for _ in 0..SESSIONS {
             let mut session = grpc.session(hello(&device, false)).await?;
             session.outgoing.send_data(incomplete.clone(), false)?;
             held.push(Box::new(session));
         }
         let case = format!("frames of {frame_bytes} bytes");
-        excesses.extend(probe.check(&case, held, FURTHER_REQUEST_KIB_MAX).await?);
+        violations.extend(probe.check(&case, held, EXTRA_REQUEST_KIB_MAX).await?);
     }
-    ensure!(excesses.is_empty(), "{excesses:#?}");
+    ensure!(violations.is_empty(), "{violations:#?}");
     Ok(())
 }
 
 #[tokio::test]
-async fn many_unread_downloads_take_bounded_memory() -> Result<()> {
+async fn many_unread_downloads_use_bounded_memory() -> Result<()> {
     const DOWNLOADS: usize = 60;
     const FILE_BYTES: usize = 4 << 20;
     let (cluster, _phones) = start(Setup::nodes(1).shards(1)).await?;
-    let mut probe = Probe {
+    let mut probe = MemoryProbe {
         cluster,
         before_kib: 0,
     };
     let cluster = &probe.cluster;
-    let mut owner = log_in_xmpp(cluster, &people(cluster, 0..1).await?[0]).await?;
-    let (put, get) = links(&mut owner, FILE_BYTES).await?;
+    let mut owner = log_in_xmpp(cluster, &add_users(cluster, 0..1).await?[0]).await?;
+    let (put, get) = request_slot(&mut owner, FILE_BYTES).await?;
     upload(cluster, &put, FILE_BYTES).await?;
     let stream = wire::connect(cluster, cluster.local.node(1).client_address()).await?;
-    let grpc = Grpc::over(stream, 1).await?;
+    let grpc = Grpc::from_stream(stream, 1).await?;
     probe.reset()?;
-    let mut held: Vec<Held> = Vec::new();
+    let mut held: Vec<ConnectionGuard> = Vec::new();
     for _ in 0..DOWNLOADS {
         let response = grpc.http("GET", &get, Bytes::new()).await?;
         ensure!(response.status().is_success(), "{response:?}");
         held.push(Box::new(response));
     }
-    let excess = probe.check("downloads", held, FURTHER_REQUEST_KIB_MAX);
-    let excess = excess.await?;
-    ensure!(excess.is_none(), "{excess:?}");
+    let violation = probe.check("downloads", held, EXTRA_REQUEST_KIB_MAX);
+    let violation = violation.await?;
+    ensure!(violation.is_none(), "{violation:?}");
     Ok(())
 }
 
 /// Method: every protocol's beginning is sent to every port of the node's settings, with and
 /// without TLS, followed by endless bytes.
 #[tokio::test]
-async fn an_endless_greeting_takes_bounded_memory_on_every_listener() -> Result<()> {
+async fn endless_handshake_uses_bounded_memory_on_every_listener() -> Result<()> {
     let settings_frame = b"\0\0\0\x04\0\0\0\0\0";
     let greetings: [(&[u8], &[u8]); 5] = [
         (b"GET / HTTP/1.1\r\nhost: ", b"x"),
@@ -568,7 +586,7 @@ async fn an_endless_greeting_takes_bounded_memory_on_every_listener() -> Result<
             b"\x16\x03\x01\x3f\xff",
         ),
     ];
-    let mut probe = Probe::start().await?;
+    let mut probe = MemoryProbe::start().await?;
     let settings = fs::read_to_string(probe.cluster.local.node(1).config_file())?;
     let (_, listen) = settings.split_once("[listen]").context("no listeners")?;
     let lines = listen.lines().take_while(|line| !line.starts_with('['));
@@ -577,7 +595,10 @@ async fn an_endless_greeting_takes_bounded_memory_on_every_listener() -> Result<
     ensure!(ports.len() >= 7, "{ports:?}");
     probe.reset()?;
     let mut floods = Vec::new();
-    for (port, (prefix, repeated)) in ports.iter().flat_map(|it| greetings.map(|of| (*it, of))) {
+    for (port, (prefix, repeated)) in ports
+        .iter()
+        .flat_map(|it| greetings.map(|greeting| (*it, greeting)))
+    {
         floods.push(flood(
             Box::new(TcpStream::connect(port).await?),
             prefix,
@@ -591,7 +612,7 @@ async fn an_endless_greeting_takes_bounded_memory_on_every_listener() -> Result<
     let held = futures::future::join_all(floods).await;
     // One connection that kept its flood would raise the average above this.
     let kib_max = (FLOOD_BYTES >> 10) as u64 / held.len() as u64;
-    let excess = probe.check("greetings", held, kib_max).await?;
-    ensure!(excess.is_none(), "{excess:?}");
+    let violation = probe.check("greetings", held, kib_max).await?;
+    ensure!(violation.is_none(), "{violation:?}");
     Ok(())
 }

@@ -16,7 +16,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_chaos_tests::sms_inbox::Phones;
+use roost_chaos_tests::sms_inbox::SmsInbox;
 use roost_chaos_tests::test_cluster::{Setup, TestCluster};
 use roost_chaos_tests::xmpp::{Account, XmppClient, attribute};
 use roost_client::{Accounts, Credentials};
@@ -26,9 +26,9 @@ use roost_proto::v1::{self, Attach, Hello, client_frame};
 use wire::{Grpc, Session};
 
 /// Starts one node that can send SMS. Unlike in other tests, its message rates are in force.
-async fn start(setup: Setup) -> Result<(TestCluster, Phones)> {
-    let mut phones = Phones::start().await?;
-    let mut cluster = TestCluster::prepare(setup, |config| phones.adapt(config))?;
+async fn start(setup: Setup) -> Result<(TestCluster, SmsInbox)> {
+    let mut phones = SmsInbox::start().await?;
+    let mut cluster = TestCluster::prepare(setup, |config| phones.configure(config))?;
     let env = &mut cluster.local.node_mut(1).overrides_mut().env;
     env.retain(|name, _| !name.to_string_lossy().ends_with("_PER_SECOND"));
     cluster.local.start_all()?;
@@ -42,7 +42,7 @@ fn phone(number: usize) -> String {
 }
 
 /// Creates an account for each of these numbers.
-async fn people(
+async fn add_users(
     cluster: &TestCluster,
     numbers: std::ops::Range<usize>,
 ) -> Result<Vec<Credentials>> {
@@ -71,7 +71,7 @@ fn hello(device: &Credentials, attach: bool) -> Hello {
 }
 
 /// Returns the message at this position of a chain.
-fn text(to: String, position: u64, body: Vec<u8>) -> Result<v1::ClientFrame> {
+fn text_frame(to: String, position: u64, body: Vec<u8>) -> Result<v1::ClientFrame> {
     Ok(wire::frame(client_frame::Frame::Send(v1::Send {
         id: format!("text-{position}"),
         to,
@@ -95,8 +95,8 @@ async fn send_texts(
     let grpc = Grpc::connect(cluster).await?;
     let mut session = grpc.session(hello(from, false)).await?;
     for position in 1..=count {
-        session.send(&text(to.to_owned(), position, body.to_vec())?);
-        let frame = session.expect().await?;
+        session.send(&text_frame(to.to_owned(), position, body.to_vec())?);
+        let frame = session.expect_frame().await?;
         let is_accepted = matches!(&frame, Frame::Send(response) if response.error.is_none());
         ensure!(is_accepted, "{frame:?}");
     }
@@ -113,9 +113,9 @@ async fn log_in_xmpp(cluster: &TestCluster, device: &Credentials) -> Result<Xmpp
 
 /// Sends an `<iq>` with this id, and returns its response.
 async fn query(client: &mut XmppClient, id: &str, iq: &str) -> Result<String> {
-    client.say(iq).await?;
+    client.send_raw(iq).await?;
     loop {
-        let element = client.element().await.with_context(|| iq.to_owned())?;
+        let element = client.read_element().await.with_context(|| iq.to_owned())?;
         if attribute(&element, "id") == Some(id) {
             return Ok(element);
         }
@@ -143,7 +143,7 @@ impl Barrier {
             name: "barrier".to_owned(),
             members: Vec::new(),
         };
-        grpc.expect(&owner, "CreateGroup", &create).await?;
+        grpc.call_ok(&owner, "CreateGroup", &create).await?;
         Ok(Self {
             grpc,
             owner,
@@ -165,10 +165,10 @@ impl Barrier {
                 ..ChangeGroupRequest::default()
             };
             self.grpc
-                .expect(&self.owner, "ChangeGroup", &rename)
+                .call_ok(&self.owner, "ChangeGroup", &rename)
                 .await?;
             let has_name = |frame: &Frame| format!("{frame:?}").contains(&name);
-            while !has_name(&self.session.expect().await?) {}
+            while !has_name(&self.session.expect_frame().await?) {}
         }
         Ok(())
     }

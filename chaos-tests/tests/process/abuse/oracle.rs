@@ -11,8 +11,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
-use roost_chaos_tests::sms_inbox::Phones;
-use roost_chaos_tests::test_cluster::{Setup, TestCluster, until};
+use roost_chaos_tests::sms_inbox::SmsInbox;
+use roost_chaos_tests::test_cluster::{Setup, TestCluster, poll_until};
 use roost_chaos_tests::xmpp::{XmppClient, attribute};
 use roost_client::Credentials;
 use roost_proto::accounts::{CreateGroupRequest, FindContactsRequest, GetProfilesRequest, Profile};
@@ -24,7 +24,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::requests::{self, Generator, RequestKind, descriptor, normalize};
 use super::wire::{self, Grpc, Session, frame};
 use super::{Barrier, hello, log_in_xmpp, phone, query, start};
-use crate::LIMIT;
+use crate::STEP_TIMEOUT;
 
 const ATTACKER: &str = "+4915200000001";
 const STRANGER: &str = "+4915200000002";
@@ -38,18 +38,18 @@ const REQUESTS_PER_FIELD: usize = 8;
 const REQUESTS_MAX: usize = 100;
 
 /// One of the two clusters, with the attacker's connections.
-struct World {
+struct Fixture {
     cluster: TestCluster,
     grpc: Grpc,
     barrier: Barrier,
     attacker: Credentials,
     /// A session that began before the budget was spent.
-    early: Session,
+    early_session: Session,
     /// Another device of the attacker, which gets all notices, copies, receipts and signals.
     observer: Session,
     xmpp: XmppClient,
     _stranger: Option<XmppClient>,
-    _phones: Phones,
+    _phones: SmsInbox,
 }
 
 /// Creates the stranger's account, which shows as much as an account can, and is online.
@@ -59,7 +59,7 @@ async fn add_stranger(cluster: &TestCluster, grpc: &Grpc) -> Result<XmppClient> 
         name: "Stranger".to_owned(),
         ..Profile::default()
     };
-    grpc.expect(&stranger, "SetProfile", &profile).await?;
+    grpc.call_ok(&stranger, "SetProfile", &profile).await?;
     let mut client = log_in_xmpp(cluster, &stranger).await?;
     let publish = "<presence/><iq type='set' id='p'><pubsub xmlns='http://jabber.org/protocol/pubsub'>\
         <publish node='keys'><item id='1'><key xmlns='test'/></item></publish><publish-options>\
@@ -73,22 +73,22 @@ async fn add_stranger(cluster: &TestCluster, grpc: &Grpc) -> Result<XmppClient> 
     Ok(client)
 }
 
-fn message(to: String) -> Result<v1::ClientFrame> {
-    super::text(to, 1, Vec::new())
+fn empty_message(to: String) -> Result<v1::ClientFrame> {
+    super::text_frame(to, 1, Vec::new())
 }
 
-fn shown(descriptor: MessageDescriptor, bytes: &[u8]) -> Result<String> {
+fn format_message(descriptor: MessageDescriptor, bytes: &[u8]) -> Result<String> {
     let mut message = DynamicMessage::decode(descriptor, bytes)?;
     normalize(&mut message);
     Ok(format!("{:?}", bytes::Bytes::from(message.encode_to_vec())))
 }
 
-fn shown_frame(frame: Out) -> Result<String> {
+fn format_frame(frame: Out) -> Result<String> {
     let frame = ServerFrame { frame: Some(frame) }.encode_to_vec();
-    shown(descriptor("roost.v1.ServerFrame"), &frame)
+    format_message(descriptor("roost.v1.ServerFrame"), &frame)
 }
 
-impl World {
+impl Fixture {
     async fn start(has_account: bool) -> Result<Self> {
         let setup = Setup::nodes(1).shards(1);
         let setup = setup.toml("[session]\nmessages_per_second = 0\nbytes_per_second = 0");
@@ -101,11 +101,11 @@ impl World {
             name: "own".to_owned(),
             members: Vec::new(),
         };
-        grpc.expect(&attacker, "CreateGroup", &group).await?;
+        grpc.call_ok(&attacker, "CreateGroup", &group).await?;
         Ok(Self {
             barrier: Barrier::new(&cluster).await?,
             xmpp: log_in_xmpp(&cluster, &attacker).await?,
-            early: grpc.session(hello(&attacker, false)).await?,
+            early_session: grpc.session(hello(&attacker, false)).await?,
             observer: grpc.session(hello(&observer, true)).await?,
             _stranger: match has_account {
                 true => Some(add_stranger(&cluster, &grpc).await?),
@@ -119,26 +119,26 @@ impl World {
     }
 
     /// Spends the budget and incurs an hour of debt, so that it does not refill during the test.
-    async fn spend_lookups(&mut self) -> Result<()> {
+    async fn exhaust_lookup_budget(&mut self) -> Result<()> {
         for numbers in [0..1_000, 1_000..2_000, 2_000..2_099] {
             let find = FindContactsRequest {
                 phones: numbers.map(phone).collect(),
                 ..FindContactsRequest::default()
             };
             self.grpc
-                .expect(&self.attacker, "FindContacts", &find)
+                .call_ok(&self.attacker, "FindContacts", &find)
                 .await?;
         }
         let users = (3_000..3_100).map(phone).collect();
         let profiles = GetProfilesRequest { users };
         self.grpc
-            .expect(&self.attacker, "GetProfiles", &profiles)
+            .call_ok(&self.attacker, "GetProfiles", &profiles)
             .await?;
         let mut numbers = 4_000..;
-        until(LIMIT, "a rejected recipient", async || {
+        poll_until(STEP_TIMEOUT, "a rejected recipient", async || {
             let to = phone(numbers.next().unwrap_or_default());
-            self.early.send(&message(to)?);
-            let frame = self.early.expect().await?;
+            self.early_session.send(&empty_message(to)?);
+            let frame = self.early_session.expect_frame().await?;
             let is_rejected = |it: &v1::Error| it.code() == Code::TooManyRequests;
             let error = match frame {
                 Out::Send(response) => response.error,
@@ -157,8 +157,10 @@ impl World {
                     .call(Some(&self.attacker), kind.name(), request)
                     .await?
                 {
-                    Ok(response) => shown(method.output(), &response),
-                    Err(error) => shown(descriptor("roost.v1.Error"), &error.encode_to_vec()),
+                    Ok(response) => format_message(method.output(), &response),
+                    Err(error) => {
+                        format_message(descriptor("roost.v1.Error"), &error.encode_to_vec())
+                    }
                 }
             }
             RequestKind::Frame(_) => {
@@ -175,10 +177,10 @@ impl World {
                 let mut frames = session.finish().await?;
                 frames.retain(|frame| !is_pushed(frame));
                 if kind.name() == "send" {
-                    self.early.send(request);
-                    frames.push(self.early.expect().await?);
+                    self.early_session.send(request);
+                    frames.push(self.early_session.expect_frame().await?);
                 }
-                frames.into_iter().map(shown_frame).collect()
+                frames.into_iter().map(format_frame).collect()
             }
         }
     }
@@ -205,7 +207,7 @@ impl World {
     }
 
     /// Returns everything that was pushed to the attacker's other device.
-    async fn observed(mut self) -> Result<BTreeSet<String>> {
+    async fn collect_pushed(mut self) -> Result<BTreeSet<String>> {
         let presence = v1::Presence {
             online: true,
             ..v1::Presence::default()
@@ -216,26 +218,28 @@ impl World {
             ..v1::EphemeralEvent::default()
         })));
         self.barrier.wait().await?;
-        self.observer.send(&message(ATTACKER.to_owned())?);
-        let (mut seen, mut is_complete) = (BTreeSet::new(), false);
+        self.observer.send(&empty_message(ATTACKER.to_owned())?);
+        let (mut received, mut is_complete) = (BTreeSet::new(), false);
         while !is_complete {
-            match self.observer.expect().await? {
+            match self.observer.expect_frame().await? {
                 Out::Entries(entries) => {
                     for envelope in entries.entries.into_iter().filter_map(|it| it.envelope) {
                         is_complete |= envelope.id == "text-1";
                         let bytes = envelope.encode_to_vec();
-                        seen.insert(shown(descriptor("roost.v1.Envelope"), &bytes)?);
+                        received.insert(format_message(descriptor("roost.v1.Envelope"), &bytes)?);
                     }
                 }
                 Out::Receipts(receipts) => {
-                    seen.extend(receipts.receipts.into_iter().map(|it| it.peer))
+                    received.extend(receipts.receipts.into_iter().map(|it| it.peer))
                 }
-                Out::Ephemeral(signal) if signal.from != ATTACKER => drop(seen.insert(signal.from)),
+                Out::Ephemeral(event) if event.from != ATTACKER => {
+                    received.insert(event.from);
+                }
                 _ => {}
             }
         }
-        self.cluster.forget().await?;
-        Ok(seen)
+        self.cluster.tear_down().await?;
+        Ok(received)
     }
 }
 
@@ -289,9 +293,12 @@ macro_rules! compare {
 }
 
 #[tokio::test]
-async fn a_user_without_lookups_cannot_tell_whether_a_number_has_an_account() -> Result<()> {
-    let mut worlds = tokio::try_join!(World::start(true), World::start(false))?;
-    tokio::try_join!(worlds.0.spend_lookups(), worlds.1.spend_lookups())?;
+async fn exhausted_lookup_budget_hides_whether_a_number_has_an_account() -> Result<()> {
+    let mut worlds = tokio::try_join!(Fixture::start(true), Fixture::start(false))?;
+    tokio::try_join!(
+        worlds.0.exhaust_lookup_budget(),
+        worlds.1.exhaust_lookup_budget()
+    )?;
     let mut differences = BTreeMap::new();
 
     // XMPP comes first, because the node closes a stream that ignores its pings.
@@ -309,7 +316,7 @@ async fn a_user_without_lookups_cannot_tell_whether_a_number_has_an_account() ->
 
     let mut generator = Generator::new(vec![STRANGER.to_owned()], vec![GROUP.to_owned()])?;
     for kind in RequestKind::all() {
-        for _ in 0..(REQUESTS_PER_FIELD * kind.fields()).clamp(1, REQUESTS_MAX) {
+        for _ in 0..(REQUESTS_PER_FIELD * kind.field_count()).clamp(1, REQUESTS_MAX) {
             let request = generator.request(&kind);
             compare!(differences, kind.name(), worlds, |it| it
                 .request(&kind, &request));
@@ -331,10 +338,10 @@ async fn a_user_without_lookups_cannot_tell_whether_a_number_has_an_account() ->
         }
     }
 
-    let (with, without) = tokio::try_join!(worlds.0.observed(), worlds.1.observed())?;
+    let (with, without) = tokio::try_join!(worlds.0.collect_pushed(), worlds.1.collect_pushed())?;
     if with != without {
-        let only: Vec<_> = with.symmetric_difference(&without).collect();
-        differences.insert("pushed".to_owned(), format!("only one gets {only:?}"));
+        let unmatched: Vec<_> = with.symmetric_difference(&without).collect();
+        differences.insert("pushed".to_owned(), format!("only one gets {unmatched:?}"));
     }
     ensure!(differences.is_empty(), "{differences:#?}");
     Ok(())

@@ -7,20 +7,20 @@ use roost_proto::accounts::CreateGroupRequest;
 use roost_proto::v1::Subscription;
 
 use super::wire::Grpc;
-use super::{Barrier, accounts, log_in_xmpp, people, query, send_texts, start};
+use super::{Barrier, accounts, add_users, log_in_xmpp, query, send_texts, start};
 
 /// Reads up to the message with this text, and answers pings meanwhile. Returns all that was read.
 async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
-    let mut all = String::new();
+    let mut received = String::new();
     loop {
-        let element = client.element().await?;
-        all += &element;
+        let element = client.read_element().await?;
+        received += &element;
         if element.contains(&format!("<body>{text}</body>")) {
-            return Ok(all);
+            return Ok(received);
         }
         if let Some(id) = attribute(&element, "id").filter(|_| element.contains("<ping ")) {
             client
-                .say(&format!("<iq type='result' id='{id}'/>"))
+                .send_raw(&format!("<iq type='result' id='{id}'/>"))
                 .await?;
         }
     }
@@ -28,9 +28,9 @@ async fn read_until(client: &mut XmppClient, text: &str) -> Result<String> {
 
 /// Method: the group's messages fill the client's window while they wait for it to enter the room.
 #[tokio::test]
-async fn a_busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()> {
+async fn busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1).shards(1)).await?;
-    let users = people(&cluster, 0..3).await?;
+    let users = add_users(&cluster, 0..3).await?;
     let (attacker, friend, victim) = (&users[0], &users[1], &users[2]);
     let mut client = log_in_xmpp(&cluster, victim).await?;
     let create = CreateGroupRequest {
@@ -39,21 +39,21 @@ async fn a_busy_group_does_not_stall_an_xmpp_client_that_ignores_it() -> Result<
         members: vec![victim.user.clone()],
     };
     let grpc = Grpc::connect(&cluster).await?;
-    grpc.expect(attacker, "CreateGroup", &create).await?;
+    grpc.call_ok(attacker, "CreateGroup", &create).await?;
     send_texts(&cluster, attacker, &create.group, 300, b"x").await?;
     Barrier::new(&cluster).await?.wait().await?;
     send_texts(&cluster, friend, &victim.user, 1, b"hello").await?;
-    client.say("<presence/>").await?;
+    client.send_raw("<presence/>").await?;
     read_until(&mut client, "hello").await?;
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// A request behind a large backlog would reach a slow client only after its time limit.
 #[tokio::test]
-async fn a_slow_xmpp_client_acknowledges_a_backlog_in_small_steps() -> Result<()> {
+async fn slow_xmpp_client_acknowledges_a_backlog_incrementally() -> Result<()> {
     const MESSAGES: u64 = 12;
     let (cluster, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&cluster, 0..2).await?;
+    let users = add_users(&cluster, 0..2).await?;
     let mut client = log_in_xmpp(&cluster, &users[1]).await?;
     send_texts(
         &cluster,
@@ -63,44 +63,46 @@ async fn a_slow_xmpp_client_acknowledges_a_backlog_in_small_steps() -> Result<()
         &[b'x'; 65_000],
     )
     .await?;
-    client.say("<presence/>").await?;
+    client.send_raw("<presence/>").await?;
     let (mut received, mut since_request) = (0, 0);
     while received < MESSAGES {
-        let element = client.element().await?;
+        let element = client.read_element().await?;
         if element.starts_with("<message") {
             (received, since_request) = (received + 1, since_request + 1);
             ensure!(since_request <= 3, "no request after {received} messages");
         } else if let Some(id) = attribute(&element, "id").filter(|_| element.contains("<ping ")) {
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;
             client
-                .say(&format!("<iq type='result' id='{id}'/>"))
+                .send_raw(&format!("<iq type='result' id='{id}'/>"))
                 .await?;
             since_request = 0;
         }
     }
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// Method: the victim acknowledges nothing during the flood, like a client on a slow link.
 #[tokio::test]
-async fn a_contact_cannot_put_many_signals_ahead_of_a_message() -> Result<()> {
+async fn limits_ephemeral_events_queued_ahead_of_a_message() -> Result<()> {
     const AHEAD_BYTES_MAX: usize = 512 << 10;
     let (cluster, _phones) = start(Setup::nodes(1).shards(1)).await?;
-    let users = people(&cluster, 0..3).await?;
+    let users = add_users(&cluster, 0..3).await?;
     let (attacker, friend, victim) = (&users[0], &users[1], &users[2]);
     for (from, to) in [(attacker, victim), (victim, attacker)] {
-        let (asks, allows) = (
+        let (requester, approver) = (
             accounts(&cluster)?.login(from)?,
             accounts(&cluster)?.login(to)?,
         );
-        asks.subscribe(&to.user, Subscription::Subscribe).await?;
+        requester
+            .subscribe(&to.user, Subscription::Subscribe)
+            .await?;
         Barrier::new(&cluster).await?.wait().await?;
-        let allowed = allows.subscribe(&from.user, Subscription::Subscribed);
+        let allowed = approver.subscribe(&from.user, Subscription::Subscribed);
         allowed.await?;
     }
     Barrier::new(&cluster).await?.wait().await?;
     let mut client = log_in_xmpp(&cluster, victim).await?;
-    client.say("<presence/>").await?;
+    client.send_raw("<presence/>").await?;
     send_texts(&cluster, friend, &victim.user, 1, b"first").await?;
     read_until(&mut client, "first").await?;
 
@@ -113,7 +115,7 @@ async fn a_contact_cannot_put_many_signals_ahead_of_a_message() -> Result<()> {
         "x".repeat(3_500)
     );
     for _ in 0..100 {
-        flooder.say(&result.repeat(5)).await?;
+        flooder.send_raw(&result.repeat(5)).await?;
         query(&mut flooder, "p", ping).await?;
     }
     send_texts(&cluster, attacker, &victim.user, 1, b"hello").await?;
@@ -122,14 +124,14 @@ async fn a_contact_cannot_put_many_signals_ahead_of_a_message() -> Result<()> {
         (64 << 10..AHEAD_BYTES_MAX).contains(&ahead),
         "{ahead} bytes"
     );
-    cluster.forget().await
+    cluster.tear_down().await
 }
 
 /// A client whose parser fails never acknowledges the message, and gets it again after each login.
 #[tokio::test]
-async fn xml_that_some_parsers_reject_is_not_passed_on() -> Result<()> {
+async fn strips_xml_that_some_parsers_reject() -> Result<()> {
     let (cluster, _phones) = start(Setup::nodes(1)).await?;
-    let users = people(&cluster, 0..2).await?;
+    let users = add_users(&cluster, 0..2).await?;
     let mut attacker = log_in_xmpp(&cluster, &users[0]).await?;
     let mut victim = log_in_xmpp(&cluster, &users[1]).await?;
     let message = format!(
@@ -137,12 +139,12 @@ async fn xml_that_some_parsers_reject_is_not_passed_on() -> Result<()> {
          <x xmlns='jabber:x:oob'><url/><\u{2070}poison/></x></message>",
         users[1].user
     );
-    attacker.say(&message).await?;
-    victim.say("<presence/>").await?;
+    attacker.send_raw(&message).await?;
+    victim.send_raw("<presence/>").await?;
     let read = read_until(&mut victim, "hello").await?;
     ensure!(
         read.contains("<url/>") && !read.contains("poison"),
         "{read}"
     );
-    cluster.forget().await
+    cluster.tear_down().await
 }

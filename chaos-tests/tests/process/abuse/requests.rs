@@ -14,7 +14,7 @@ use prost_reflect::{
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
-use roost_chaos_tests::test_cluster::files;
+use roost_chaos_tests::test_cluster::list_files;
 
 pub(super) static PROTOCOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(roost_proto::CLIENT_DESCRIPTORS).expect("valid descriptors")
@@ -33,8 +33,12 @@ impl RequestKind {
     pub(super) fn all() -> Vec<Self> {
         let services = PROTOCOL.services().map(|it| it.name().to_owned());
         let services: BTreeSet<_> = services.collect();
-        let known = ["Accounts", "Admin", "Messaging"].map(str::to_owned);
-        assert_eq!(services, known.into(), "add the new service to these tests");
+        let expected = ["Accounts", "Admin", "Messaging"].map(str::to_owned);
+        assert_eq!(
+            services,
+            expected.into(),
+            "add the new service to these tests"
+        );
         let accounts = PROTOCOL.get_service_by_name("roost.accounts.v1.Accounts");
         let accounts = accounts.expect("the accounts service");
         let frame = descriptor("roost.v1.ClientFrame");
@@ -43,7 +47,7 @@ impl RequestKind {
     }
 
     /// Returns the number of fields of such a request.
-    pub(super) fn fields(&self) -> usize {
+    pub(super) fn field_count(&self) -> usize {
         match self {
             Self::Call(method) => method.input().fields().len(),
             Self::Frame(field) => field.kind().as_message().map_or(1, |it| it.fields().len()),
@@ -65,21 +69,21 @@ pub(super) fn descriptor(name: &str) -> MessageDescriptor {
 
 /// Fills messages with values that are mostly valid, and aimed at some users and groups.
 pub(super) struct Generator {
-    random: StdRng,
+    rng: StdRng,
     users: Vec<String>,
     groups: Vec<String>,
     /// The share of the messages that go to a group.
-    pub(super) to_groups: f64,
+    pub(super) group_ratio: f64,
     now_ms: u64,
 }
 
 impl Generator {
     pub(super) fn new(users: Vec<String>, groups: Vec<String>) -> Result<Self> {
         Ok(Self {
-            random: StdRng::seed_from_u64(0),
+            rng: StdRng::seed_from_u64(0),
             users,
             groups,
-            to_groups: 0.0,
+            group_ratio: 0.0,
             now_ms: SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64,
         })
     }
@@ -100,7 +104,7 @@ impl Generator {
         let mut message = DynamicMessage::new(descriptor.clone());
         for field in descriptor.fields() {
             let is_optional = field.is_list() || field.supports_presence();
-            if field.is_map() || is_optional && self.random.random_ratio(2, 3) {
+            if field.is_map() || is_optional && self.rng.random_ratio(2, 3) {
                 continue;
             }
             let value = if field.is_list() {
@@ -123,21 +127,21 @@ impl Generator {
                     "server_key" => &[0],
                     _ => &[32],
                 };
-                let (size, byte) = (self.one_of(sizes), self.random.random());
+                let (size, byte) = (self.choose(sizes), self.rng.random());
                 Value::Bytes(vec![byte; size].into())
             }
-            Kind::Bool => Value::Bool(self.random.random()),
-            Kind::Uint32 => Value::U32(self.one_of(&[0, 1, 2, u32::MAX])),
+            Kind::Bool => Value::Bool(self.rng.random()),
+            Kind::Uint32 => Value::U32(self.choose(&[0, 1, 2, u32::MAX])),
             Kind::Uint64 | Kind::Fixed64 => Value::U64(match field.name() {
-                "producer_id" => self.random.random(),
-                "position" => self.one_of(&[1, 1, 1, 1, 2]),
-                "sent_at_ms" => self.one_of(&[self.now_ms, self.now_ms, self.now_ms, 1]),
-                "ttl_ms" => self.one_of(&[0, 0, 0, 0, 1 << 62]),
-                _ => self.one_of(&[0, 1, 1 << 62]),
+                "producer_id" => self.rng.random(),
+                "position" => self.choose(&[1, 1, 1, 1, 2]),
+                "sent_at_ms" => self.choose(&[self.now_ms, self.now_ms, self.now_ms, 1]),
+                "ttl_ms" => self.choose(&[0, 0, 0, 0, 1 << 62]),
+                _ => self.choose(&[0, 1, 1 << 62]),
             }),
             Kind::Enum(values) => {
                 let values: Vec<_> = values.values().map(|it| it.number()).collect();
-                Value::EnumNumber(self.one_of(&values))
+                Value::EnumNumber(self.choose(&values))
             }
             Kind::Message(descriptor) => Value::Message(self.message(descriptor)),
             other => panic!("the generator does not know the type {other:?}"),
@@ -146,21 +150,21 @@ impl Generator {
 
     /// A text field gets a user unless it is known to mean something else.
     fn text(&mut self, field: &FieldDescriptor) -> String {
-        let fresh = format!("x{}", self.random.random::<u32>());
+        let unique = format!("x{}", self.rng.random::<u32>());
         match (field.parent_message().name(), field.name()) {
-            ("CreateGroupRequest", "group") => format!("group.{fresh}"),
-            (_, "id" | "name" | "new_name" | "device_name") => fresh,
+            ("CreateGroupRequest", "group") => format!("group.{unique}"),
+            (_, "id" | "name" | "new_name" | "device_name") => unique,
             (_, "country") => String::new(),
-            (_, "group") => self.one_of(&self.groups.clone()),
-            (_, "to") if self.random.random_bool(self.to_groups) => {
-                self.one_of(&self.groups.clone())
+            (_, "group") => self.choose(&self.groups.clone()),
+            (_, "to") if self.rng.random_bool(self.group_ratio) => {
+                self.choose(&self.groups.clone())
             }
-            _ => self.one_of(&self.users.clone()),
+            _ => self.choose(&self.users.clone()),
         }
     }
 
-    fn one_of<T: Clone>(&mut self, values: &[T]) -> T {
-        values.choose(&mut self.random).expect("a value").clone()
+    fn choose<T: Clone>(&mut self, values: &[T]) -> T {
+        values.choose(&mut self.rng).expect("a value").clone()
     }
 }
 
@@ -188,15 +192,15 @@ pub(super) fn normalize(message: &mut DynamicMessage) {
 }
 
 /// Returns the text of all source files in a directory of the node.
-fn sources(directory: &str) -> Result<String> {
+fn read_sources(directory: &str) -> Result<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node");
-    let texts = files(&root.join(directory))?.into_iter();
+    let texts = list_files(&root.join(directory))?.into_iter();
     Ok(texts.map(fs::read_to_string).collect::<Result<_, _>>()?)
 }
 
 /// Returns the paths of all HTTP routes, with their `{parameters}`.
 pub(super) fn routes() -> Result<BTreeSet<String>> {
-    let sources = sources("server/src/edge")?;
+    let sources = read_sources("server/src/edge")?;
     let routes = sources.split(".route(").skip(1).filter_map(|rest| {
         let path = rest.trim_start().strip_prefix('"')?;
         Some(path.split('"').next()?.to_owned())
@@ -206,7 +210,7 @@ pub(super) fn routes() -> Result<BTreeSet<String>> {
 
 /// Returns the namespaces and names of all XML elements that the node's sources mention.
 pub(super) fn elements() -> Result<BTreeSet<(String, String)>> {
-    let sources = sources("xmpp/src")?;
+    let sources = read_sources("xmpp/src")?;
     let quoted = |text: &str| Some(text.split_once('"')?.0.to_owned());
     let elements = sources.split("ns::").skip(1).filter_map(|rest| {
         let (constant, rest) = rest.split_once(", \"")?;

@@ -10,7 +10,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use prost::Message;
-use roost_chaos_tests::test_cluster::{TestCluster, within};
+use roost_chaos_tests::test_cluster::{TestCluster, with_timeout};
 use roost_client::{Credentials, Trust};
 use roost_proto::v1::{self, ClientFrame, Hello, ServerFrame, client_frame, server_frame};
 use rustls::pki_types::pem::PemObject as _;
@@ -21,12 +21,12 @@ use tokio_rustls::TlsConnector;
 use tonic::Status;
 use tonic::codegen::http::{self, Request};
 
-use crate::LIMIT;
+use crate::STEP_TIMEOUT;
 
 pub(super) const SESSION_PATH: &str = "/roost.v1.Messaging/Session";
 
 /// An HTTP response whose body has not been read.
-pub(super) type Head = http::Response<RecvStream>;
+pub(super) type HttpResponse = http::Response<RecvStream>;
 
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
@@ -42,7 +42,7 @@ pub(super) async fn connect(cluster: &TestCluster, port: SocketAddr) -> Result<B
     for certificate in CertificateDer::pem_file_iter(certificate)? {
         roots.add(certificate?)?;
     }
-    let config = rustls::ClientConfig::builder_with_provider(roost_client::wire::provider())
+    let config = rustls::ClientConfig::builder_with_provider(roost_client::wire::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
@@ -70,8 +70,8 @@ pub(super) fn framed(message: &[u8]) -> Bytes {
 }
 
 /// Returns the error of a gRPC status, also if the status has no details.
-fn error_of(status: &Status) -> v1::Error {
-    roost_proto::status::error_in(status).unwrap_or_else(|| v1::Error {
+fn status_to_error(status: &Status) -> v1::Error {
+    roost_proto::status::decode_error(status).unwrap_or_else(|| v1::Error {
         message: format!("{:?}: {}", status.code(), status.message()),
         ..v1::Error::default()
     })
@@ -82,31 +82,34 @@ fn error_of(status: &Status) -> v1::Error {
 pub(super) struct Grpc {
     requests: SendRequest<Bytes>,
     /// The value of `x-forwarded-for`.
-    address: Option<String>,
+    forwarded_for: Option<String>,
 }
 
 impl Grpc {
     pub(super) async fn connect(cluster: &TestCluster) -> Result<Self> {
         let stream = connect(cluster, cluster.local.node(1).client_address()).await?;
-        Self::over(stream, 1 << 20).await
+        Self::from_stream(stream, 1 << 20).await
     }
 
     /// `window` is the number of bytes that the node may send on a stream that is not read.
-    pub(super) async fn over(stream: Box<dyn Duplex>, window: u32) -> Result<Self> {
+    pub(super) async fn from_stream(stream: Box<dyn Duplex>, window: u32) -> Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(window);
         builder.initial_connection_window_size(1 << 30);
         let (requests, connection) = builder.handshake(stream).await?;
         tokio::spawn(connection);
         let address = None;
-        Ok(Self { requests, address })
+        Ok(Self {
+            requests,
+            forwarded_for: address,
+        })
     }
 
     /// Returns the same connection, as a proxy uses it for the client at `address`.
-    pub(super) fn forwarding(&self, address: &str) -> Self {
+    pub(super) fn with_forwarded_for(&self, address: &str) -> Self {
         Self {
             requests: self.requests.clone(),
-            address: Some(address.to_owned()),
+            forwarded_for: Some(address.to_owned()),
         }
     }
 
@@ -121,13 +124,13 @@ impl Grpc {
     }
 
     /// Sends a plain HTTP request. Returns when the head of its response has arrived.
-    pub(super) async fn http(&self, method: &str, path: &str, body: Bytes) -> Result<Head> {
+    pub(super) async fn http(&self, method: &str, path: &str, body: Bytes) -> Result<HttpResponse> {
         let request = Request::builder().method(method);
         let request = request.uri(format!("http://localhost{path}"));
         let (response, mut outgoing) = self.request(None, request).await?;
         // The node may have responded already.
         drop(outgoing.send_data(body, true));
-        Ok(within(LIMIT, path, response).await??)
+        Ok(with_timeout(STEP_TIMEOUT, path, response).await??)
     }
 
     async fn request(
@@ -138,7 +141,7 @@ impl Grpc {
         if let Some(device) = device {
             request = request.header("authorization", authorization(device));
         }
-        if let Some(address) = &self.address {
+        if let Some(address) = &self.forwarded_for {
             request = request.header("x-forwarded-for", address);
         }
         let mut requests = self.requests.clone().ready().await?;
@@ -156,13 +159,13 @@ impl Grpc {
         let (response, mut body) = self.open(device, &path).await?;
         // The node may have responded already.
         drop(body.send_data(framed(&request.encode_to_vec()), true));
-        let mut response = Response::Waiting(response);
-        let message = within(LIMIT, method, response.next()).await??;
+        let mut response = Response::Pending(response);
+        let message = with_timeout(STEP_TIMEOUT, method, response.next()).await??;
         message.transpose().context("a response without a message")
     }
 
     /// As [`Grpc::call`], for a call that must succeed.
-    pub(super) async fn expect(
+    pub(super) async fn call_ok(
         &self,
         device: &Credentials,
         method: &str,
@@ -179,7 +182,7 @@ impl Grpc {
         let (response, outgoing) = self.open(None, SESSION_PATH).await?;
         let mut session = Session {
             outgoing,
-            response: Response::Waiting(response),
+            response: Response::Pending(response),
         };
         session.send(first);
         Ok(session)
@@ -189,7 +192,7 @@ impl Grpc {
     pub(super) async fn session(&self, hello: Hello) -> Result<Session> {
         let hello = frame(client_frame::Frame::Hello(hello));
         let mut session = self.start_session(&hello).await?;
-        let first = session.expect().await?;
+        let first = session.expect_frame().await?;
         ensure!(
             matches!(first, server_frame::Frame::Welcome(_)),
             "{first:?}"
@@ -203,8 +206,8 @@ pub(super) fn frame(frame: client_frame::Frame) -> ClientFrame {
 }
 
 enum Response {
-    Waiting(ResponseFuture),
-    Open(RecvStream, BytesMut),
+    Pending(ResponseFuture),
+    Streaming(RecvStream, BytesMut),
 }
 
 impl Response {
@@ -212,14 +215,14 @@ impl Response {
     async fn next(&mut self) -> Result<Result<Option<Bytes>, v1::Error>> {
         loop {
             match self {
-                Self::Waiting(response) => {
+                Self::Pending(response) => {
                     let response = response.await?;
                     if let Some(status) = Status::from_header_map(response.headers()) {
-                        return Ok(Err(error_of(&status)));
+                        return Ok(Err(status_to_error(&status)));
                     }
-                    *self = Self::Open(response.into_body(), BytesMut::new());
+                    *self = Self::Streaming(response.into_body(), BytesMut::new());
                 }
-                Self::Open(body, buffer) => {
+                Self::Streaming(body, buffer) => {
                     let length = buffer.get(1..5).map(|mut bytes| bytes.get_u32() as usize);
                     if let Some(length) = length.filter(|length| buffer.len() >= 5 + length) {
                         return Ok(Ok(Some(buffer.split_to(5 + length).split_off(5).freeze())));
@@ -228,7 +231,7 @@ impl Response {
                         let trailers = body.trailers().await?.unwrap_or_default();
                         let status = Status::from_header_map(&trailers);
                         let failure = status.filter(|status| status.code() != tonic::Code::Ok);
-                        return Ok(failure.map_or(Ok(None), |it| Err(error_of(&it))));
+                        return Ok(failure.map_or(Ok(None), |it| Err(status_to_error(&it))));
                     };
                     body.flow_control().release_capacity(data.len())?;
                     buffer.extend_from_slice(&data);
@@ -253,14 +256,14 @@ impl Session {
 
     /// Returns the next frame, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<server_frame::Frame>> {
-        match within(LIMIT, "a frame", self.response.next()).await?? {
+        match with_timeout(STEP_TIMEOUT, "a frame", self.response.next()).await?? {
             Ok(Some(bytes)) => Ok(ServerFrame::decode(bytes)?.frame),
             Ok(None) => Ok(None),
             Err(error) => bail!("the session failed: {error:?}"),
         }
     }
 
-    pub(super) async fn expect(&mut self) -> Result<server_frame::Frame> {
+    pub(super) async fn expect_frame(&mut self) -> Result<server_frame::Frame> {
         self.next().await?.context("the session has ended")
     }
 
@@ -309,13 +312,17 @@ pub(super) async fn exchange(
 ) -> Result<()> {
     stream.write_all(request).await?;
     stream.flush().await?;
-    let mut read = Vec::new();
-    while !read.windows(expected.len()).any(|part| part == expected) {
-        let count = within(LIMIT, "a response", stream.read_buf(&mut read)).await??;
+    let mut received = Vec::new();
+    while !received
+        .windows(expected.len())
+        .any(|part| part == expected)
+    {
+        let count =
+            with_timeout(STEP_TIMEOUT, "a response", stream.read_buf(&mut received)).await??;
         ensure!(
             count > 0,
             "closed after {:?}",
-            String::from_utf8_lossy(&read)
+            String::from_utf8_lossy(&received)
         );
     }
     Ok(())

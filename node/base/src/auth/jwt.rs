@@ -41,7 +41,7 @@ pub enum Error {
 
 /// The public keys of an app.
 #[derive(Default)]
-pub struct Keys(Vec<(Option<String>, Key)>);
+pub struct PublicKeys(Vec<(Option<String>, Key)>);
 
 /// What a token with a right signature says. Times are milliseconds since the Unix epoch.
 #[derive(Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ pub struct Claims {
     /// When the token was made, if it says so.
     pub issued_ms: Option<u64>,
     /// When its life begins; 0 if it does not say so.
-    pub begins_ms: u64,
+    pub not_before_ms: u64,
     /// When its life ends.
     pub expires_ms: u64,
     /// Stands for the token. It leaves out the signature, because each ES256 signature has a second valid form.
@@ -86,7 +86,7 @@ struct Payload {
     name: Option<String>,
 }
 
-impl Keys {
+impl PublicKeys {
     /// Reads a key set. Keys of other kinds, or for encryption, are left out. `None` if this is no key set.
     #[must_use]
     pub fn parse(json: &[u8]) -> Option<Self> {
@@ -102,13 +102,13 @@ impl Keys {
     ///
     /// # Errors
     /// Why the token is rejected.
-    pub fn check(&self, token: &str, audience: &str, issuer: &str) -> Result<Claims, Error> {
+    pub fn validate(&self, token: &str, audience: &str, issuer: &str) -> Result<Claims, Error> {
         let parts = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX);
         let parts = parts.and_then(|token| token.rsplit_once('.'));
         let (signed, signature) = parts.ok_or(Error::Malformed)?;
         let (header, payload) = signed.split_once('.').ok_or(Error::Malformed)?;
-        self.verify(&json(header)?, signed, signature)?;
-        let payload: Payload = json(payload)?;
+        self.verify_signature(&decode_json(header)?, signed, signature)?;
+        let payload: Payload = decode_json(payload)?;
         let audiences = payload.aud.as_array();
         if payload.aud != audience && !audiences.is_some_and(|all| all.contains(&audience.into())) {
             return Err(Error::Audience);
@@ -116,7 +116,7 @@ impl Keys {
         if !issuer.is_empty() && payload.iss.as_deref() != Some(issuer) {
             return Err(Error::Issuer);
         }
-        let ms = |seconds: f64| (seconds * 1000.0) as u64;
+        let to_ms = |seconds: f64| (seconds * 1000.0) as u64;
         Ok(Claims {
             subject: match payload.sub {
                 Value::String(id) => id,
@@ -124,30 +124,35 @@ impl Keys {
                 _ => return Err(Error::Malformed),
             },
             name: payload.name.unwrap_or_default(),
-            issued_ms: payload.iat.map(ms),
-            begins_ms: payload.nbf.map_or(0, ms),
-            expires_ms: ms(payload.exp),
+            issued_ms: payload.iat.map(to_ms),
+            not_before_ms: payload.nbf.map_or(0, to_ms),
+            expires_ms: to_ms(payload.exp),
             hash: Hash::of(signed.as_bytes()),
         })
     }
 
-    fn verify(&self, header: &Header, signed: &str, signature: &str) -> Result<(), Error> {
+    fn verify_signature(
+        &self,
+        header: &Header,
+        signed: &str,
+        signature: &str,
+    ) -> Result<(), Error> {
         let algorithm = match &header.alg[..] {
             // No extension is understood here (RFC 7515, section 4.1.11).
             _ if header.crit.is_some() => return Err(Error::Malformed),
             // The name of RFC 9864 for the same.
             "Ed25519" => "EdDSA",
-            known @ ("EdDSA" | "ES256" | "ES384") => known,
-            known if rsa_parameters(known).is_some() => known,
+            supported @ ("EdDSA" | "ES256" | "ES384") => supported,
+            supported if rsa_parameters(supported).is_some() => supported,
             _ => return Err(Error::Algorithm),
         };
         let signature = URL_SAFE_NO_PAD.decode(signature);
         let signature = signature.map_err(|_| Error::Malformed)?;
-        let has_signed = |(id, key): &(Option<String>, Key)| {
-            let is_named = header.kid.is_none() || id.is_none() || *id == header.kid;
-            is_named && key.has_signed(algorithm, signed.as_bytes(), &signature)
+        let matches_key = |(id, key): &(Option<String>, Key)| {
+            let id_matches = header.kid.is_none() || id.is_none() || *id == header.kid;
+            id_matches && key.is_valid_signature(algorithm, signed.as_bytes(), &signature)
         };
-        let is_signed = self.0.iter().any(has_signed);
+        let is_signed = self.0.iter().any(matches_key);
         is_signed.then_some(()).ok_or(Error::Signature)
     }
 }
@@ -171,19 +176,20 @@ impl Key {
         })
     }
 
-    fn has_signed(&self, algorithm: &str, text: &[u8], signed: &[u8]) -> bool {
+    fn is_valid_signature(&self, algorithm: &str, message: &[u8], signature_bytes: &[u8]) -> bool {
         let (scheme, key): (&dyn signature::VerificationAlgorithm, _) = match (self, algorithm) {
             (Self::Ed25519(key), "EdDSA") => (&signature::ED25519, key),
             (Self::P256(key), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, key),
             (Self::P384(key), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, key),
             (Self::Rsa(key), _) => {
                 let parameters = rsa_parameters(algorithm);
-                return parameters.is_some_and(|it| key.verify(it, text, signed).is_ok());
+                return parameters
+                    .is_some_and(|it| key.verify(it, message, signature_bytes).is_ok());
             }
             _ => return false,
         };
         let key = UnparsedPublicKey::new(scheme, key);
-        key.verify(text, signed).is_ok()
+        key.verify(message, signature_bytes).is_ok()
     }
 }
 
@@ -199,7 +205,7 @@ fn rsa_parameters(algorithm: &str) -> Option<&'static RsaParameters> {
     })
 }
 
-fn json<T: DeserializeOwned>(part: &str) -> Result<T, Error> {
+fn decode_json<T: DeserializeOwned>(part: &str) -> Result<T, Error> {
     let bytes = URL_SAFE_NO_PAD.decode(part).map_err(|_| Error::Malformed)?;
     serde_json::from_slice(&bytes).map_err(|_| Error::Malformed)
 }
@@ -213,71 +219,85 @@ mod tests {
 
     use super::*;
 
-    fn pair(seed: u8) -> Ed25519KeyPair {
+    fn key_pair(seed: u8) -> Ed25519KeyPair {
         Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap()
     }
 
-    fn keys() -> Keys {
-        let x = URL_SAFE_NO_PAD.encode(pair(1).public_key());
-        let other_kind = json!({"kty": "oct", "k": "c2VjcmV0"});
+    fn keys() -> PublicKeys {
+        let x = URL_SAFE_NO_PAD.encode(key_pair(1).public_key());
+        let unsupported_key = json!({"kty": "oct", "k": "c2VjcmV0"});
         let key = json!({"kty": "OKP", "crv": "Ed25519", "kid": "a", "x": x});
-        Keys::parse(json!({"keys": [other_kind, key]}).to_string().as_bytes()).unwrap()
+        PublicKeys::parse(
+            json!({"keys": [unsupported_key, key]})
+                .to_string()
+                .as_bytes(),
+        )
+        .unwrap()
     }
 
     fn token(seed: u8, header: &Value, claims: &Value) -> String {
         let parts = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         let signed = parts.join(".");
-        let signature = URL_SAFE_NO_PAD.encode(pair(seed).sign(signed.as_bytes()));
+        let signature = URL_SAFE_NO_PAD.encode(key_pair(seed).sign(signed.as_bytes()));
         format!("{signed}.{signature}")
     }
 
     #[test]
-    fn only_a_token_of_the_app_for_this_server_is_accepted() {
+    fn accepts_only_app_tokens_for_this_audience() {
         let header = json!({"alg": "EdDSA"});
-        let good = json!({"sub": 42, "exp": 1.5, "aud": ["shop", "roost"], "iss": "app"});
-        let with = |claim: &str, value: Value| {
-            let mut claims = good.clone();
+        let valid_claims = json!({"sub": 42, "exp": 1.5, "aud": ["shop", "roost"], "iss": "app"});
+        let with_claim = |claim: &str, value: Value| {
+            let mut claims = valid_claims.clone();
             claims[claim] = value;
             token(1, &header, &claims)
         };
-        let check = |token: &str| keys().check(token, "roost", "app");
-        let claims = check(&token(1, &header, &good)).unwrap();
+        let check = |token: &str| keys().validate(token, "roost", "app");
+        let claims = check(&token(1, &header, &valid_claims)).unwrap();
         assert_eq!((&claims.subject[..], claims.expires_ms), ("42", 1_500));
 
-        let unsigned = token(1, &json!({"alg": "none"}), &good);
+        let unsigned = token(1, &json!({"alg": "none"}), &valid_claims);
         let unsigned = format!("{}.", unsigned.rsplit_once('.').unwrap().0);
-        let x = URL_SAFE_NO_PAD.encode(pair(2).public_key());
-        let own_key = json!({"alg": "EdDSA", "jwk": {"kty": "OKP", "crv": "Ed25519", "x": x}});
-        let under = |header| token(1, &header, &good);
-        for (token, wanted) in [
+        let x = URL_SAFE_NO_PAD.encode(key_pair(2).public_key());
+        let embedded_key = json!({"alg": "EdDSA", "jwk": {"kty": "OKP", "crv": "Ed25519", "x": x}});
+        let with_header = |header| token(1, &header, &valid_claims);
+        for (token, expected) in [
             (unsigned, Error::Algorithm),
-            (under(json!({"alg": "HS256"})), Error::Algorithm),
-            (under(json!({"alg": "RS256"})), Error::Signature),
-            (under(json!({"alg": "EdDSA", "kid": "b"})), Error::Signature),
-            (under(json!({"alg": "EdDSA", "crit": []})), Error::Malformed),
-            (token(2, &own_key, &good), Error::Signature),
-            (with("aud", json!("shop")), Error::Audience),
-            (with("aud", Value::Null), Error::Audience),
-            (with("iss", json!("other")), Error::Issuer),
-            (with("exp", Value::Null), Error::Malformed),
-            (with("sub", json!(4.2)), Error::Malformed),
-            (with("name", json!("x".repeat(16_000))), Error::Malformed),
+            (with_header(json!({"alg": "HS256"})), Error::Algorithm),
+            (with_header(json!({"alg": "RS256"})), Error::Signature),
+            (
+                with_header(json!({"alg": "EdDSA", "kid": "b"})),
+                Error::Signature,
+            ),
+            (
+                with_header(json!({"alg": "EdDSA", "crit": []})),
+                Error::Malformed,
+            ),
+            (token(2, &embedded_key, &valid_claims), Error::Signature),
+            (with_claim("aud", json!("shop")), Error::Audience),
+            (with_claim("aud", Value::Null), Error::Audience),
+            (with_claim("iss", json!("other")), Error::Issuer),
+            (with_claim("exp", Value::Null), Error::Malformed),
+            (with_claim("sub", json!(4.2)), Error::Malformed),
+            (
+                with_claim("name", json!("x".repeat(16_000))),
+                Error::Malformed,
+            ),
             ("a.b".to_owned(), Error::Malformed),
         ] {
-            assert_eq!(check(&token), Err(wanted), "{token}");
+            assert_eq!(check(&token), Err(expected), "{token}");
         }
     }
 
     /// The keys and tokens are from the cryptography of Node.js.
     #[test]
-    fn tokens_of_another_library_are_accepted() {
-        let made: Value = serde_json::from_str(include_str!("test_tokens.json")).unwrap();
-        let keys = Keys::parse(made.to_string().as_bytes()).unwrap();
+    fn accepts_tokens_from_another_library() {
+        let fixtures: Value = serde_json::from_str(include_str!("test_tokens.json")).unwrap();
+        let keys = PublicKeys::parse(fixtures.to_string().as_bytes()).unwrap();
         for algorithm in "EdDSA ES256 ES384 RS256 RS384 RS512 PS256 PS384 PS512".split(' ') {
-            let token = made[algorithm].as_str().unwrap();
-            assert_eq!(keys.check(token, "roost", "").unwrap().name, "Ann");
-            let changed = token.replacen(".eyJ", ".eyK", 1);
-            assert_eq!(keys.check(&changed, "roost", ""), Err(Error::Signature));
+            let token = fixtures[algorithm].as_str().unwrap();
+            assert_eq!(keys.validate(token, "roost", "").unwrap().name, "Ann");
+            let tampered = token.replacen(".eyJ", ".eyK", 1);
+            assert_eq!(keys.validate(&tampered, "roost", ""), Err(Error::Signature));
         }
     }
 }

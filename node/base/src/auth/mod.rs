@@ -67,7 +67,7 @@ impl Hash {
 
     /// A stored hash; `None` if it has another length.
     #[must_use]
-    pub fn stored(bytes: &[u8]) -> Option<Self> {
+    pub fn from_stored(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
@@ -121,10 +121,10 @@ impl fmt::Debug for DeviceKey {
 
 /// Whether a device's key matches the stored hash. For an unknown device pass `None`: the check takes as long.
 #[must_use]
-pub fn device_is_welcome(key: &[u8], stored_hash: Option<&[u8]>) -> bool {
-    let stored = stored_hash.and_then(Hash::stored);
-    let same = Hash::of(key) == stored.unwrap_or(Hash([0; SECRET_BYTES]));
-    same && stored.is_some() && key.len() == SECRET_BYTES
+pub fn is_valid_device_key(key: &[u8], stored_hash: Option<&[u8]>) -> bool {
+    let stored = stored_hash.and_then(Hash::from_stored);
+    let is_match = Hash::of(key) == stored.unwrap_or(Hash([0; SECRET_BYTES]));
+    is_match && stored.is_some() && key.len() == SECRET_BYTES
 }
 
 /// The secret that authenticates an administrator. It is drawn when the cluster is created, and when it is changed.
@@ -164,15 +164,15 @@ impl AdminToken {
     /// # Errors
     /// [`Error::File`], also when the file exists.
     pub fn write_new(&self, path: &Path) -> Result<(), Error> {
-        let failed = file_error("write", path);
+        let to_error = file_error("write", path);
         let mut file = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(path)
-            .map_err(&failed)?;
-        writeln!(file, "{}", self.reveal()).map_err(&failed)?;
-        file.sync_all().map_err(&failed)
+            .map_err(&to_error)?;
+        writeln!(file, "{}", self.reveal()).map_err(&to_error)?;
+        file.sync_all().map_err(&to_error)
     }
 
     /// Replaces the token in a file, completely or not at all.
@@ -180,11 +180,11 @@ impl AdminToken {
     /// # Errors
     /// [`Error::File`].
     pub fn replace(&self, path: &Path) -> Result<(), Error> {
-        let draft = path.with_extension("draft");
+        let temp_path = path.with_extension("draft");
         // A crash may have left one. If it stays, writing fails.
-        let _ = fs::remove_file(&draft);
-        self.write_new(&draft)?;
-        fs::rename(&draft, path).map_err(file_error("replace", path))
+        let _ = fs::remove_file(&temp_path);
+        self.write_new(&temp_path)?;
+        fs::rename(&temp_path, path).map_err(file_error("replace", path))
     }
 
     /// Reads the token from its file.
@@ -192,16 +192,16 @@ impl AdminToken {
     /// # Errors
     /// [`Error::File`] when the file cannot be read or other users may read it, [`Error::NotAToken`].
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let failed = file_error("read", path);
-        let mode = fs::metadata(path).map_err(&failed)?.permissions();
-        if is_open_to_others(&mode) {
+        let to_error = file_error("read", path);
+        let mode = fs::metadata(path).map_err(&to_error)?.permissions();
+        if is_accessible_by_others(&mode) {
             let reason = "other users may read the file; set its mode to 0600";
-            return Err(failed(io::Error::new(
+            return Err(to_error(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 reason,
             )));
         }
-        let text = fs::read_to_string(path).map_err(&failed)?;
+        let text = fs::read_to_string(path).map_err(&to_error)?;
         Self::parse(text.trim_end()).map_err(|_| Error::NotAToken {
             path: path.to_owned(),
         })
@@ -228,8 +228,8 @@ impl ClusterSecret {
     #[must_use]
     pub fn new(secret: &[u8]) -> Self {
         let keys = hash(secret, "user", &[]);
-        let word = |at: usize| {
-            let bytes = keys[8 * at..8 * at + 8].try_into();
+        let word = |index: usize| {
+            let bytes = keys[8 * index..8 * index + 8].try_into();
             u64::from_be_bytes(bytes.expect("8 bytes"))
         };
         Self {
@@ -247,7 +247,7 @@ impl ClusterSecret {
     /// Tells clusters apart, and nothing about their secrets.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        self.number("fingerprint", &[])
+        self.hash_u64("fingerprint", &[])
     }
 
     /// The PIN of a request for one: 5 digits. It depends on the number and the time, so that the secret of a request gives
@@ -255,7 +255,7 @@ impl ClusterSecret {
     #[must_use]
     pub fn pin(&self, user: &str, request: &[u8], requested_ms: u64) -> String {
         let parts = [user.as_bytes(), request, &requested_ms.to_be_bytes()];
-        format!("{:05}", self.number("pin", &parts) % 100_000)
+        format!("{:05}", self.hash_u64("pin", &parts) % 100_000)
     }
 
     /// Stands for a user id in rows that must not show it. Frozen, because rows are found by it.
@@ -302,7 +302,7 @@ impl ClusterSecret {
 
     /// Stands for these parts in memory and in rows where a number is enough.
     #[must_use]
-    pub fn number(&self, purpose: &str, parts: &[&[u8]]) -> u64 {
+    pub fn hash_u64(&self, purpose: &str, parts: &[&[u8]]) -> u64 {
         let hash = hash(&self.secret, purpose, parts);
         u64::from_be_bytes(hash[..8].try_into().expect("8 bytes"))
     }
@@ -335,18 +335,18 @@ impl fmt::Debug for ClusterSecret {
 
 /// Whether a call's `authorization` header holds the cluster's admin token. Without the header the answer is no.
 #[must_use]
-pub fn admin_is_welcome(authorization: Option<&str>, stored_hash: &[u8]) -> bool {
+pub fn is_valid_admin_token(authorization: Option<&str>, stored_hash: &[u8]) -> bool {
     let token = authorization
         .and_then(|value| value.split_once(' '))
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
         .and_then(|(_, token)| AdminToken::parse(token.trim()).ok());
-    match (token, Hash::stored(stored_hash)) {
+    match (token, Hash::from_stored(stored_hash)) {
         (Some(token), Some(stored)) => token.hash() == stored,
         _ => false,
     }
 }
 
-fn is_open_to_others(mode: &Permissions) -> bool {
+fn is_accessible_by_others(mode: &Permissions) -> bool {
     mode.mode() & 0o077 != 0
 }
 
@@ -365,7 +365,7 @@ mod tests {
 
     /// Rows are found by this hash, so it must not change. Another implementation of HMAC and SipHash gave the value.
     #[test]
-    fn hashes_of_users_are_frozen() {
+    fn user_hash_is_stable() {
         let hash = |secret: &[u8]| ClusterSecret::new(secret).user_hash("+4915100000001");
         let expected = 0x36be_1499_361e_67f6_67f1_4406_62c3_aa8f_u128;
         assert_eq!(hash(b"secret"), UserHash(expected.to_be_bytes()));
@@ -374,45 +374,45 @@ mod tests {
 
     /// The hash is stored for ever, so it must stay SHA-256, here of 32 zero bytes.
     #[test]
-    fn the_hash_is_sha_256() {
+    fn secret_hash_is_sha_256() {
         let hash = DeviceKey::parse(&[0; 32]).expect("32 bytes").hash();
         assert_eq!(hash.as_bytes()[..4], [0x66, 0x68, 0x7a, 0xad]);
     }
 
     #[test]
-    fn only_the_right_key_is_welcome() {
+    fn accepts_only_matching_device_key() {
         let hash = Hash::of(&[7; 32]);
         let stored = Some(hash.as_bytes().as_slice());
-        assert!(device_is_welcome(&[7; 32], stored));
-        assert!(!device_is_welcome(&[8; 32], stored));
-        assert!(!device_is_welcome(&[7; 31], stored));
-        assert!(!device_is_welcome(&[7; 32], None));
-        assert!(!device_is_welcome(&[7; 32], Some(&hash.as_bytes()[..31])));
-        assert!(!device_is_welcome(&[], Some(Hash::of(&[]).as_bytes())));
+        assert!(is_valid_device_key(&[7; 32], stored));
+        assert!(!is_valid_device_key(&[8; 32], stored));
+        assert!(!is_valid_device_key(&[7; 31], stored));
+        assert!(!is_valid_device_key(&[7; 32], None));
+        assert!(!is_valid_device_key(&[7; 32], Some(&hash.as_bytes()[..31])));
+        assert!(!is_valid_device_key(&[], Some(Hash::of(&[]).as_bytes())));
         assert!(matches!(DeviceKey::parse(&[0; 33]), Err(Error::Key)));
     }
 
     #[test]
-    fn only_the_right_token_is_welcome() {
+    fn accepts_only_matching_admin_token() {
         let token = AdminToken::from_random([9; 32]);
         let hash = token.hash();
-        let welcome = |header: &str| admin_is_welcome(Some(header), hash.as_bytes());
+        let is_valid = |header: &str| is_valid_admin_token(Some(header), hash.as_bytes());
         let text = token.reveal();
-        assert!(welcome(&format!("Bearer {text}")));
-        assert!(welcome(&format!("bearer {text}")));
-        assert!(!welcome(&text));
-        assert!(!welcome(&format!("Basic {text}")));
-        assert!(!welcome("Bearer "));
-        assert!(!welcome(&format!(
+        assert!(is_valid(&format!("Bearer {text}")));
+        assert!(is_valid(&format!("bearer {text}")));
+        assert!(!is_valid(&text));
+        assert!(!is_valid(&format!("Basic {text}")));
+        assert!(!is_valid("Bearer "));
+        assert!(!is_valid(&format!(
             "Bearer {}",
             AdminToken::from_random([8; 32]).reveal()
         )));
-        assert!(!admin_is_welcome(None, hash.as_bytes()));
-        assert!(!admin_is_welcome(Some(&format!("Bearer {text}")), &[]));
+        assert!(!is_valid_admin_token(None, hash.as_bytes()));
+        assert!(!is_valid_admin_token(Some(&format!("Bearer {text}")), &[]));
     }
 
     #[test]
-    fn the_file_is_the_owners_alone() {
+    fn token_file_is_owner_only() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("admin.token");
         let token = AdminToken::from_random([9; 32]);
@@ -431,7 +431,7 @@ mod tests {
 
     /// Regression: the PIN of one request was valid for another phone number, or later.
     #[test]
-    fn a_pin_is_for_one_number_and_time() {
+    fn pin_depends_on_number_and_time() {
         let secret = ClusterSecret::new(&[1; 32]);
         let pin = secret.pin("+4915100000001", b"request", 1);
         assert_eq!(pin.len(), 5);
@@ -441,12 +441,12 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_not_shown() {
+    fn debug_output_redacts_secrets() {
         let token = AdminToken::from_random([9; 32]);
         let key = DeviceKey::parse(&[9; 32]).expect("32 bytes");
-        let shown = format!("{token:?} {key:?} {:?}", token.hash());
+        let formatted = format!("{token:?} {key:?} {:?}", token.hash());
         assert_eq!(
-            shown,
+            formatted,
             "AdminToken(redacted) DeviceKey(redacted) Hash(redacted)"
         );
         assert!(matches!(AdminToken::parse("short"), Err(Error::Token)));

@@ -22,11 +22,11 @@ impl PasswordKeys {
     /// The keys of a user's password. The salt is the user id, so every client can compute them. This is safe because passwords have
     /// 130 random bits.
     #[must_use]
-    pub fn of(user: &str, password: &str) -> Self {
-        Self::salted(user.as_bytes(), password.as_bytes())
+    pub fn derive(user: &str, password: &str) -> Self {
+        Self::derive_with_salt(user.as_bytes(), password.as_bytes())
     }
 
-    fn salted(salt: &[u8], password: &[u8]) -> Self {
+    fn derive_with_salt(salt: &[u8], password: &[u8]) -> Self {
         let mut salted = [0; SECRET_BYTES];
         let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
         pbkdf2::derive(algorithm, PASSWORD_ITERATIONS, salt, password, &mut salted);
@@ -39,9 +39,9 @@ impl PasswordKeys {
 
 /// HMAC-SHA-256 (RFC 2104).
 #[must_use]
-pub fn hmac_sha256(key: &[u8], text: &[u8]) -> [u8; SECRET_BYTES] {
+pub fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; SECRET_BYTES] {
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
-    let tag = hmac::sign(&key, text);
+    let tag = hmac::sign(&key, message);
     tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
@@ -55,23 +55,23 @@ mod tests {
 
     /// The exchange of RFC 7677, section 3: the stored key confirms the client's proof.
     #[test]
-    fn the_keys_are_those_of_the_rfc() {
+    fn keys_match_rfc_test_vector() {
         let decode = |text| STANDARD.decode(text).expect("base64");
-        let keys = PasswordKeys::salted(&decode("W22ZaJ0SNY7soEsUEjb6gQ=="), b"pencil");
+        let keys = PasswordKeys::derive_with_salt(&decode("W22ZaJ0SNY7soEsUEjb6gQ=="), b"pencil");
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
-        let said = format!(
+        let auth_message = format!(
             "n=user,r=rOprNGfwEbeRWgbNEkqO,r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096,c=biws,r={nonce}"
         );
         let stored = Hash::of(&keys.client);
-        let signature = hmac_sha256(stored.as_bytes(), said.as_bytes());
+        let signature = hmac_sha256(stored.as_bytes(), auth_message.as_bytes());
         let proof: Vec<u8> = std::iter::zip(keys.client, signature)
-            .map(|(key, sign)| key ^ sign)
+            .map(|(key, mask)| key ^ mask)
             .collect();
         assert_eq!(
             proof,
             decode("dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=")
         );
-        let response = hmac_sha256(&keys.server, said.as_bytes());
+        let response = hmac_sha256(&keys.server, auth_message.as_bytes());
         assert_eq!(
             response.to_vec(),
             decode("6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=")

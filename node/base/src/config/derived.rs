@@ -35,13 +35,13 @@ impl Storage {
     /// together are half of `purge_deadline_ms`. The other half is for the intervals between purges, and between removals of
     /// deleted rows.
     #[must_use]
-    pub fn log_age(&self) -> Duration {
+    pub fn log_retention(&self) -> Duration {
         Duration::from_millis(self.purge_deadline_ms / 3)
     }
 
     /// A snapshot that is not sent within this time is given up and started again, because it pins deleted rows on disk.
     #[must_use]
-    pub fn snapshot_life(&self) -> Duration {
+    pub fn snapshot_ttl(&self) -> Duration {
         Duration::from_millis(self.purge_deadline_ms / 6)
     }
 }
@@ -66,8 +66,10 @@ impl Web {
         if !self.static_dir.as_os_str().is_empty() {
             return Some(self.static_dir.clone());
         }
-        let program = std::env::current_exe().ok()?;
-        let places = ["web", "../share/roost/web"].map(|place| program.with_file_name(place));
-        places.into_iter().find(|it| it.join("index.html").exists())
+        let binary = std::env::current_exe().ok()?;
+        let candidates = ["web", "../share/roost/web"].map(|path| binary.with_file_name(path));
+        candidates
+            .into_iter()
+            .find(|it| it.join("index.html").exists())
     }
 }

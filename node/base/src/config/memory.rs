@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 /// Where control groups are mounted.
-const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Memory of an idle session with TLS on the most expensive transport, XMPP, which takes 52 KiB.
 /// `chaos-tests/tests/process/abuse/memory.rs` measures all transports against this value.
 const SESSION_BYTES: u64 = 56 << 10;
@@ -14,38 +14,39 @@ const SESSION_BYTES: u64 = 56 << 10;
 const SESSIONS_MAX: u64 = 100_000;
 
 /// As many as take three quarters of the memory. The rest is for caches, and for messages on their way.
-pub(super) fn sessions() -> usize {
+pub(super) fn session_capacity() -> usize {
     static SESSIONS: LazyLock<usize> = LazyLock::new(|| {
         let machine = rustix::system::sysinfo();
         let machine = machine.totalram.saturating_mul(machine.mem_unit.into());
-        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let limit = limit(Path::new(CONTROL_GROUPS), &groups);
-        sessions_in(machine.min(limit.unwrap_or(u64::MAX)))
+        let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let limit = cgroup_memory_limit(Path::new(CGROUP_ROOT), &cgroups);
+        sessions_for_memory(machine.min(limit.unwrap_or(u64::MAX)))
     });
     *SESSIONS
 }
 
-fn sessions_in(memory: u64) -> usize {
-    let fitting = memory / 4 * 3 / SESSION_BYTES;
-    fitting.clamp(1, SESSIONS_MAX) as usize
+fn sessions_for_memory(memory: u64) -> usize {
+    let capacity = memory / 4 * 3 / SESSION_BYTES;
+    capacity.clamp(1, SESSIONS_MAX) as usize
 }
 
 /// The lowest limit of a process's control groups, which are listed as in `/proc/self/cgroup`. Within a container the paths may be
 /// the host's. Only the topmost directory then exists, and it is the container's own.
-fn limit(mounted: &Path, groups: &str) -> Option<u64> {
-    let limits = groups.lines().flat_map(|group| {
+fn cgroup_memory_limit(root: &Path, cgroups: &str) -> Option<u64> {
+    let limits = cgroups.lines().flat_map(|group| {
         let mut parts = group.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next().unwrap_or_default(), parts.next());
-        let (mounted, file) = match controllers {
-            "" => (mounted.to_owned(), "memory.max"),
-            _ => (mounted.join("memory"), "memory.limit_in_bytes"),
+        let (root, file) = match controllers {
+            "" => (root.to_owned(), "memory.max"),
+            _ => (root.join("memory"), "memory.limit_in_bytes"),
         };
-        let holds_memory = controllers.is_empty() || controllers.split(',').any(|c| c == "memory");
-        let path = path.filter(|_| holds_memory).map(Path::new);
+        let has_memory_controller =
+            controllers.is_empty() || controllers.split(',').any(|c| c == "memory");
+        let path = path.filter(|_| has_memory_controller).map(Path::new);
         let directories = path.into_iter().flat_map(Path::ancestors);
         directories.filter_map(move |directory| {
             let directory = directory.strip_prefix("/").unwrap_or(directory);
-            let text = fs::read_to_string(mounted.join(directory).join(file)).ok()?;
+            let text = fs::read_to_string(root.join(directory).join(file)).ok()?;
             text.trim().parse().ok()
         })
     });
@@ -58,26 +59,26 @@ mod tests {
 
     /// Regression: a pod with 2 GiB accepted 100,000 sessions, and was killed at 59,000.
     #[test]
-    fn a_container_accepts_as_many_sessions_as_fit() {
+    fn session_capacity_scales_with_memory() {
         for (memory, sessions) in [
             (512 << 20, 7_021),
             (2 << 30, 28_086),
             (64 << 30, 100_000),
             (0, 1),
         ] {
-            assert_eq!(sessions_in(memory), sessions);
+            assert_eq!(sessions_for_memory(memory), sessions);
         }
     }
 
     #[test]
-    fn the_lowest_limit_of_both_versions_of_control_groups_counts() {
+    fn uses_lowest_limit_across_cgroup_v1_and_v2() {
         let dir = tempfile::tempdir().expect("a directory");
         let write = |file: &str, text: &str| {
             let file = dir.path().join(file);
             fs::create_dir_all(file.parent().expect("a directory")).expect("made");
             fs::write(file, text).expect("written");
         };
-        let limit = |groups| limit(dir.path(), groups);
+        let limit = |cgroups| cgroup_memory_limit(dir.path(), cgroups);
         assert_eq!(limit("0::/\n"), None, "there is no such file");
         write("system.slice/memory.max", "5000\n");
         write("system.slice/roost.service/memory.max", "max\n");
@@ -85,7 +86,7 @@ mod tests {
         write("memory/memory.limit_in_bytes", "4000\n");
         write("memory/pod/memory.limit_in_bytes", "3000\n");
         assert_eq!(limit("5:cpu,memory:/pod\n0::/\n"), Some(3000));
-        let on_the_host = "5:memory:/kubepods/burstable/pod1/c1\n1:cpu:/pod\n0::/\n";
-        assert_eq!(limit(on_the_host), Some(4000));
+        let host_cgroups = "5:memory:/kubepods/burstable/pod1/c1\n1:cpu:/pod\n0::/\n";
+        assert_eq!(limit(host_cgroups), Some(4000));
     }
 }

@@ -1,7 +1,7 @@
 //! A node's settings. Flags override environment variables, which override the TOML file, which overrides the defaults.
 //!
 //! An unknown key, a value of the wrong type or a value outside its range is an error that names the key. So a node that starts
-//! runs with the settings as written. In the environment, `ROOST_RAFT__ELECTION_MS=500` sets `raft.election_timeout_ms`, and
+//! runs with the settings as written. In the environment, `ROOST_RAFT__ELECTION_TIMEOUT_MS=500` sets `raft.election_timeout_ms`, and
 //! `ROOST__NAME=a` the top-level `name`. A variable whose name differs from these only in its underscores is an error. Other
 //! variables without a double underscore (`ROOST_SERVER`, and those that Kubernetes sets for a Service named roost) are ignored.
 
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use ipnet::IpNet;
-pub use reload::{RELOADED, Reloaded};
+pub use reload::{RELOADABLE_SETTINGS, ReloadOutcome};
 use reqwest::Url;
 pub use settings::{
     Advertise, App, Cluster, Config, Documentation, Forwarding, Listen, Log, LogFormat, Media,
@@ -54,7 +54,7 @@ pub enum Error {
     },
     /// The name of a variable differs from a setting's variable only in its underscores.
     #[error("{variable} sets nothing: the variable for this setting is {right}")]
-    Underscores {
+    MisspelledVariable {
         /// The variable's name as written.
         variable: String,
         /// The correct name.
@@ -72,7 +72,7 @@ pub enum Error {
     },
     /// A flag is not `key=value`.
     #[error("--set takes key=value, for example --set raft.election_timeout_ms=500")]
-    NotAPair,
+    MalformedFlag,
     /// All sources were read, but the merged values are not a valid config.
     #[error("config: {}", one_line(.0))]
     Invalid(#[source] Box<toml::de::Error>),
@@ -90,7 +90,7 @@ pub enum Error {
     },
     /// The settings that a running node has read again name another data directory.
     #[error("config: data_dir differs from that of the running node; is the file complete?")]
-    OtherNode,
+    DataDirChanged,
     /// On a reload, the file ends in the middle of a line.
     #[error("config: the file does not end with a newline; is it complete?")]
     Unterminated,
@@ -104,7 +104,7 @@ pub enum Error {
     #[error(
         "config: {key} is {value}, but the cluster was created with {fixed}, and that cannot be changed"
     )]
-    Fixed {
+    Immutable {
         /// The setting.
         key: &'static str,
         /// The value that was given.
@@ -133,19 +133,19 @@ impl Config {
         environment: impl IntoIterator<Item = (String, String)>,
         flags: impl IntoIterator<Item = String>,
     ) -> Result<Self, Error> {
-        let text = file.map(read).transpose()?;
-        let given = given(file.zip(text.as_deref()), environment, flags)?;
-        Self::with_defaults(given)
+        let text = file.map(read_file).transpose()?;
+        let explicit = explicit_settings(file.zip(text.as_deref()), environment, flags)?;
+        Self::with_defaults(explicit)
     }
 
     /// Completes the given settings with the defaults, and validates the result.
-    fn with_defaults(given: Table) -> Result<Self, Error> {
+    fn with_defaults(explicit: Table) -> Result<Self, Error> {
         let mut table = defaults();
-        merge(&mut table, given);
+        merge(&mut table, explicit);
         let config: Self = table
             .try_into()
             .map_err(|error| Error::Invalid(Box::new(error)))?;
-        config.check()?;
+        config.validate()?;
         Ok(config)
     }
 
@@ -159,7 +159,7 @@ impl Config {
     /// The address that other nodes use for this node.
     #[must_use]
     pub fn advertised_peer(&self) -> String {
-        advertised(&self.advertise.peer, self.listen.peer)
+        advertised_address(&self.advertise.peer, self.listen.peer)
     }
 
     /// The address that clients are given for this node; empty if there is none.
@@ -171,7 +171,7 @@ impl Config {
         if self.advertise.client.is_empty() && is_hidden {
             return String::new();
         }
-        advertised(&self.advertise.client, self.listen.client)
+        advertised_address(&self.advertise.client, self.listen.client)
     }
 
     /// Where people reach the port for browsers, without a slash at the end.
@@ -205,7 +205,7 @@ impl Config {
 
     /// Peer addresses of all founding nodes, always including this one.
     #[must_use]
-    pub fn founding_nodes(&self) -> Vec<String> {
+    pub fn bootstrap_nodes(&self) -> Vec<String> {
         match self.cluster.initial_nodes.as_slice() {
             [] => vec![self.advertised_peer()],
             nodes => nodes.to_vec(),
@@ -214,16 +214,16 @@ impl Config {
 
     /// The address at which clients beyond loopback are served without encryption. Status and log warn about it.
     #[must_use]
-    pub fn unencrypted_clients(&self) -> Option<SocketAddr> {
+    pub fn plaintext_listener(&self) -> Option<SocketAddr> {
         let Listen {
             client, web, xmpp, ..
         } = self.listen;
-        let is_open = |address: &SocketAddr| !address.ip().is_loopback();
-        let open = [client, web, xmpp]
+        let is_exposed = |address: &SocketAddr| !address.ip().is_loopback();
+        let exposed = [client, web, xmpp]
             .into_iter()
             .chain(self.xmpps())
-            .find(is_open);
-        open.filter(|_| self.tls.certificate.as_os_str().is_empty())
+            .find(is_exposed);
+        exposed.filter(|_| self.tls.certificate.as_os_str().is_empty())
     }
 
     /// Returns `listen.xmpps` if that port is open: the node or a proxy terminates its TLS.
@@ -262,7 +262,7 @@ impl Proxy {
     }
 }
 
-fn advertised(text: &str, listen: SocketAddr) -> String {
+fn advertised_address(text: &str, listen: SocketAddr) -> String {
     if text.is_empty() {
         listen.to_string()
     } else {
@@ -275,7 +275,7 @@ fn defaults() -> Table {
 }
 
 /// Returns the settings that are set explicitly. `file` is the config file's path and text.
-fn given(
+fn explicit_settings(
     file: Option<(&Path, &str)>,
     environment: impl IntoIterator<Item = (String, String)>,
     flags: impl IntoIterator<Item = String>,
@@ -283,22 +283,22 @@ fn given(
     let defaults = defaults();
     let file = file.map(|(path, text)| parse_file(path, text));
     let mut table = file.transpose()?.unwrap_or_default();
-    let variables = variables(&defaults);
+    let variables = variable_names(&defaults);
     for (name, text) in environment {
         check_underscores(&name, &variables)?;
         if let Some(path) = variable_path(&name) {
-            set(&mut table, &defaults, &name, &path, &text)?;
+            set_value(&mut table, &defaults, &name, &path, &text)?;
         }
     }
     for flag in flags {
-        let (key, text) = flag.split_once('=').ok_or(Error::NotAPair)?;
+        let (key, text) = flag.split_once('=').ok_or(Error::MalformedFlag)?;
         let path: Vec<String> = key.trim().split('.').map(str::to_owned).collect();
-        set(&mut table, &defaults, "--set", &path, text.trim())?;
+        set_value(&mut table, &defaults, "--set", &path, text.trim())?;
     }
     Ok(table)
 }
 
-fn read(path: &Path) -> Result<String, Error> {
+fn read_file(path: &Path) -> Result<String, Error> {
     fs::read_to_string(path).map_err(|source| Error::Unreadable {
         path: path.to_owned(),
         source,
@@ -307,16 +307,16 @@ fn read(path: &Path) -> Result<String, Error> {
 
 /// Parses the config file. It is first checked on its own, so that an error names the line.
 fn parse_file(path: &Path, text: &str) -> Result<Table, Error> {
-    let wrong = |source| Error::File {
+    let to_error = |source| Error::File {
         path: path.to_owned(),
         source: Box::new(source),
     };
-    toml::from_str::<Config>(text).map_err(wrong)?;
-    toml::from_str(text).map_err(wrong)
+    toml::from_str::<Config>(text).map_err(to_error)?;
+    toml::from_str(text).map_err(to_error)
 }
 
 /// The names of all settings' environment variables.
-fn variables(defaults: &Table) -> Vec<String> {
+fn variable_names(defaults: &Table) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in defaults {
         match value {
@@ -338,9 +338,12 @@ fn check_underscores(name: &str, variables: &[String]) -> Result<(), Error> {
     if !name.starts_with("ROOST_") || variables.iter().any(|variable| variable == name) {
         return Ok(());
     }
-    let meant = words(name);
-    match variables.iter().find(|variable| words(variable) == meant) {
-        Some(right) => Err(Error::Underscores {
+    let name_words = words(name);
+    match variables
+        .iter()
+        .find(|variable| words(variable) == name_words)
+    {
+        Some(right) => Err(Error::MisspelledVariable {
             variable: name.to_owned(),
             right: right.clone(),
         }),
@@ -361,7 +364,7 @@ fn variable_path(name: &str) -> Option<Vec<String>> {
 }
 
 /// Sets one value in the table. The type comes from the default, so that a token of digits stays text.
-fn set(
+fn set_value(
     table: &mut Table,
     defaults: &Table,
     origin: &str,
@@ -386,7 +389,7 @@ fn set(
             .ok_or_else(unknown)?;
     }
     let default = defaults.get(field).ok_or_else(unknown)?;
-    let value = parse(text, default).map_err(|expected| Error::WrongType {
+    let value = parse_value(text, default).map_err(|expected| Error::WrongType {
         origin: origin.to_owned(),
         key: path.join("."),
         expected,
@@ -396,7 +399,7 @@ fn set(
 }
 
 /// Parses a value of the default's type. The error describes the expected type.
-fn parse(text: &str, default: &Value) -> Result<Value, &'static str> {
+fn parse_value(text: &str, default: &Value) -> Result<Value, &'static str> {
     match default {
         Value::String(_) => Ok(Value::String(text.to_owned())),
         Value::Integer(_) => text
@@ -407,22 +410,22 @@ fn parse(text: &str, default: &Value) -> Result<Value, &'static str> {
             .parse()
             .map(Value::Boolean)
             .map_err(|_| "true or false"),
-        Value::Array(_) => list(text).ok_or("a list like a,b or [\"a\", \"b\"]"),
+        Value::Array(_) => parse_list(text).ok_or("a list like a,b or [\"a\", \"b\"]"),
         Value::Table(_) => Err("a section: set one of its keys"),
         Value::Float(_) | Value::Datetime(_) => Err("of a type that settings do not use"),
     }
 }
 
 /// A list, either separated by commas or in TOML syntax.
-fn list(text: &str) -> Option<Value> {
+fn parse_list(text: &str) -> Option<Value> {
     let text = text.trim();
     // Both brackets are checked, because `[::1]:7500` is an address.
     if text.starts_with('[') && text.ends_with(']') {
         let list: Value = toml::from_str::<Table>(&format!("list = {text}"))
             .ok()?
             .remove("list")?;
-        let is_text = list.as_array()?.iter().all(Value::is_str);
-        return is_text.then_some(list);
+        let all_strings = list.as_array()?.iter().all(Value::is_str);
+        return all_strings.then_some(list);
     }
     let items = text.split(',').map(str::trim);
     let items = items.filter(|item| !item.is_empty()).map(Value::from);
@@ -430,10 +433,10 @@ fn list(text: &str) -> Option<Value> {
 }
 
 /// Merges `extra` into `table`: tables are merged, all other values are replaced.
-fn merge(table: &mut Table, extra: Table) {
-    for (key, value) in extra {
+fn merge(table: &mut Table, overrides: Table) {
+    for (key, value) in overrides {
         match (table.get_mut(&key), value) {
-            (Some(Value::Table(inner)), Value::Table(extra)) => merge(inner, extra),
+            (Some(Value::Table(inner)), Value::Table(overrides)) => merge(inner, overrides),
             (_, value) => {
                 table.insert(key, value);
             }

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
-use super::{Config, Error, defaults, given, read};
+use super::{Config, Error, defaults, explicit_settings, read_file};
 
 /// The settings that a running node takes over. Code reads them from `NodeContext::settings`, never from `NodeContext::config`.
-pub const RELOADED: [&str; 15] = [
+pub const RELOADABLE_SETTINGS: [&str; 15] = [
     "log.filter",
     "media.file_bytes_max",
     "media.upload_bytes_per_second",
@@ -27,13 +27,13 @@ pub const RELOADED: [&str; 15] = [
 
 /// What a running node makes of new settings.
 #[derive(Debug)]
-pub struct Reloaded {
+pub struct ReloadOutcome {
     /// The settings from now on.
     pub config: Config,
     /// The settings that have changed in them.
     pub changed: Vec<String>,
     /// The settings that change only with a restart.
-    pub waiting: Vec<String>,
+    pub pending_restart: Vec<String>,
 }
 
 impl Config {
@@ -45,63 +45,65 @@ impl Config {
     /// # Errors
     /// Those of [`Config::load`], [`Error::Unterminated`], and [`Error::Omitted`] if a limit would
     /// fall back to its default.
-    pub fn load_again(
+    pub fn load_for_reload(
         &self,
         file: Option<&Path>,
         environment: impl IntoIterator<Item = (String, String)>,
         flags: impl IntoIterator<Item = String>,
     ) -> Result<Self, Error> {
-        let text = file.map(read).transpose()?;
+        let text = file.map(read_file).transpose()?;
         let is_unterminated = |text: &str| !text.is_empty() && !text.ends_with('\n');
         if text.as_deref().is_some_and(is_unterminated) {
             return Err(Error::Unterminated);
         }
-        let given = given(file.zip(text.as_deref()), environment, flags)?;
-        let (running, defaults) = (self.table(), defaults());
+        let explicit = explicit_settings(file.zip(text.as_deref()), environment, flags)?;
+        let (running, defaults) = (self.to_table(), defaults());
         let is_omitted = |key: &&str| {
-            lookup(&given, key).is_none() && lookup(&running, key) != lookup(&defaults, key)
+            lookup(&explicit, key).is_none() && lookup(&running, key) != lookup(&defaults, key)
         };
         // Removing a temporary log filter is routine, and loses no data.
-        let limits = RELOADED.into_iter().filter(|key| *key != "log.filter");
+        let limits = RELOADABLE_SETTINGS
+            .into_iter()
+            .filter(|key| *key != "log.filter");
         let omitted: Vec<&str> = limits.filter(is_omitted).collect();
         if !omitted.is_empty() {
             return Err(Error::Omitted(omitted));
         }
-        Self::with_defaults(given)
+        Self::with_defaults(explicit)
     }
 
     /// These settings, with the values that `new` has for those in [`RELOADED`].
     ///
     /// # Errors
     /// A node could not start with `new`, or could not run with the result.
-    pub fn reloaded(&self, new: &Self) -> Result<Reloaded, Error> {
-        new.check()?;
+    pub fn apply_reload(&self, new: &Self) -> Result<ReloadOutcome, Error> {
+        new.validate()?;
         if new.data_dir != self.data_dir {
-            return Err(Error::OtherNode);
+            return Err(Error::DataDirChanged);
         }
-        let mut table = self.table();
-        let (mut changed, mut waiting) = (Vec::new(), Vec::new());
-        take(&mut table, new.table(), "", &mut |key| {
-            let is_reloaded = RELOADED.contains(&key.as_str());
-            let list = if is_reloaded {
+        let mut table = self.to_table();
+        let (mut changed, mut pending_restart) = (Vec::new(), Vec::new());
+        merge_changes(&mut table, new.to_table(), "", &mut |key| {
+            let is_reloadable = RELOADABLE_SETTINGS.contains(&key.as_str());
+            let list = if is_reloadable {
                 &mut changed
             } else {
-                &mut waiting
+                &mut pending_restart
             };
             list.push(key);
-            is_reloaded
+            is_reloadable
         });
         let config = table.try_into();
         let config: Self = config.map_err(|error| Error::Invalid(Box::new(error)))?;
-        config.check()?;
-        Ok(Reloaded {
+        config.validate()?;
+        Ok(ReloadOutcome {
             config,
             changed,
-            waiting,
+            pending_restart,
         })
     }
 
-    fn table(&self) -> Table {
+    fn to_table(&self) -> Table {
         Table::try_from(self).expect("every setting is text, a number in range, or a list of text")
     }
 }
@@ -113,14 +115,19 @@ fn lookup<'a>(table: &'a Table, key: &str) -> Option<&'a Value> {
 }
 
 /// Takes those different values of `new` for whose keys `is_taken` says so.
-fn take(table: &mut Table, new: Table, prefix: &str, is_taken: &mut impl FnMut(String) -> bool) {
+fn merge_changes(
+    table: &mut Table,
+    new: Table,
+    prefix: &str,
+    should_apply: &mut impl FnMut(String) -> bool,
+) {
     for (name, new) in new {
         let key = format!("{prefix}{name}");
         match (table.get_mut(&name), new) {
             (Some(Value::Table(old)), Value::Table(new)) => {
-                take(old, new, &format!("{key}."), is_taken)
+                merge_changes(old, new, &format!("{key}."), should_apply)
             }
-            (Some(old), new) if *old != new && is_taken(key) => *old = new,
+            (Some(old), new) if *old != new && should_apply(key) => *old = new,
             _ => {}
         }
     }
@@ -131,31 +138,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_change_and_other_settings_wait_for_a_restart() {
+    fn reload_applies_limits_and_defers_other_settings() {
         let (old, mut new) = (Config::default(), Config::default());
         new.queue.entries_max = 5;
         new.raft.election_timeout_ms = 500;
         new.name = "other name".to_owned();
-        let reloaded = old.reloaded(&new).expect("valid settings");
+        let reloaded = old.apply_reload(&new).expect("valid settings");
         assert_eq!(reloaded.changed, ["queue.entries_max"]);
-        assert_eq!(reloaded.waiting.len(), 2, "{:?}", reloaded.waiting);
+        assert_eq!(
+            reloaded.pending_restart.len(),
+            2,
+            "{:?}",
+            reloaded.pending_restart
+        );
         let mut expected = old;
         expected.queue.entries_max = 5;
         assert_eq!(reloaded.config, expected);
     }
 
     #[test]
-    fn an_emptied_file_changes_nothing() {
+    fn reload_rejects_emptied_file() {
         let old = Config {
             data_dir: "/var/lib/node".into(),
             ..Config::default()
         };
-        let rejected = old.reloaded(&Config::default());
-        assert!(matches!(rejected, Err(Error::OtherNode)), "{rejected:?}");
+        let result = old.apply_reload(&Config::default());
+        assert!(matches!(result, Err(Error::DataDirChanged)), "{result:?}");
     }
 
     #[test]
-    fn no_truncated_file_changes_a_limit() -> anyhow::Result<()> {
+    fn reload_rejects_truncated_file() -> anyhow::Result<()> {
         let text =
             "[queue]\nentries_max = 1000000\n\n[session]\ndevice_idle_max_ms = 31536000000\n";
         let directory = tempfile::tempdir()?;
@@ -170,7 +182,7 @@ mod tests {
         let running = Config::load(Some(&path), [], flags())?;
         let load = |text: &str| {
             std::fs::write(&path, text)?;
-            anyhow::Ok(running.load_again(Some(&path), [], flags())?)
+            anyhow::Ok(running.load_for_reload(Some(&path), [], flags())?)
         };
         for length in 0..text.len() {
             assert!(load(&text[..length]).is_err(), "{:?}", &text[..length]);
@@ -179,14 +191,17 @@ mod tests {
 
         let default = Config::default().queue.entries_max;
         let explicit = load(&text.replace("1000000", &default.to_string()))?;
-        assert_eq!(running.reloaded(&explicit)?.changed, ["queue.entries_max"]);
+        assert_eq!(
+            running.apply_reload(&explicit)?.changed,
+            ["queue.entries_max"]
+        );
         Ok(())
     }
 
     #[test]
-    fn every_reloaded_setting_exists() {
-        let table = Config::default().table();
-        for key in RELOADED {
+    fn all_reloadable_settings_exist() {
+        let table = Config::default().to_table();
+        for key in RELOADABLE_SETTINGS {
             let (section, name) = key.split_once('.').expect("a section");
             assert!(table[section].get(name).is_some(), "{key}");
         }

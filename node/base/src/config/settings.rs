@@ -306,7 +306,7 @@ section! {
     Session {
         /// Sessions on this node. Beyond it, new clients are told to connect to another node. By default they take three quarters
         /// of the memory that the process may use, at 56 KiB each.
-        sessions_max: usize = memory::sessions(), within 1..=10_000_000;
+        sessions_max: usize = memory::session_capacity(), within 1..=10_000_000;
         /// Messages that one user's sessions may send in a second, on all nodes together, and ten times as many at once after a
         /// pause. Further ones get the retryable `OVERLOADED` with the time to wait. 0: no limit.
         messages_per_second: u32 = 200, within 0..=1_000_000;
@@ -482,7 +482,7 @@ pub struct Token(String);
 impl Token {
     /// A new secret of 32 random bytes, as 43 letters, digits, '-' and '_'.
     #[must_use]
-    pub fn draw() -> Self {
+    pub fn generate() -> Self {
         Self(URL_SAFE_NO_PAD.encode(rand::random::<[u8; SECRET_BYTES]>()))
     }
 

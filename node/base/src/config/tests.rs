@@ -3,7 +3,7 @@ use std::path::PathBuf;
 use super::*;
 
 /// A file with this text, and the directory that keeps it.
-fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
+fn temp_config_file(text: &str) -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("node.toml");
     fs::write(&path, text).expect("written");
@@ -11,7 +11,7 @@ fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
 }
 
 fn load(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> Result<Config, Error> {
-    let (_dir, path) = file(text);
+    let (_dir, path) = temp_config_file(text);
     Config::load(
         Some(&path),
         environment
@@ -21,22 +21,22 @@ fn load(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> Result<Conf
     )
 }
 
-fn rejected(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> String {
+fn load_error(text: &str, environment: &[(&str, &str)], flags: &[&str]) -> String {
     load(text, environment, flags)
         .expect_err("must be rejected")
         .to_string()
 }
 
 #[test]
-fn defaults_are_a_config() {
+fn defaults_are_valid() {
     let config = Config::load(None, [], []).expect("defaults");
     assert_eq!(config, Config::default());
     assert_eq!(config.listen.client.to_string(), "127.0.0.1:7400");
-    assert_eq!(config.founding_nodes(), ["127.0.0.1:7500"]);
+    assert_eq!(config.bootstrap_nodes(), ["127.0.0.1:7500"]);
 }
 
 #[test]
-fn later_sources_win() {
+fn later_sources_override_earlier_ones() {
     let text = "name = \"file\"\n[queue]\nentries_max = 60\nttl_max_ms = 400\nbody_bytes_max = 500";
     let environment = [
         ("ROOST_QUEUE__ENTRIES_MAX", "70"),
@@ -52,7 +52,7 @@ fn later_sources_win() {
 }
 
 #[test]
-fn types_come_from_the_setting() {
+fn values_are_parsed_by_setting_type() {
     let nodes = "127.0.0.1:7500, b:7500,c:7500";
     let environment = [
         ("ROOST_CLUSTER__TOKENS", "12345, new"),
@@ -72,12 +72,12 @@ fn types_come_from_the_setting() {
 }
 
 #[test]
-fn other_variables_are_no_settings() {
+fn ignores_unrelated_variables() {
     let environment = [
         ("ROOST_SERVER", "http://a"),
         ("ROOST_BIN", "/bin/roost"),
         ("ROOST_PORT_7400_TCP", "tcp://10.0.0.1:7400"),
-        ("RAFT__ELECTION_MS", "9"),
+        ("RAFT__ELECTION_TIMEOUT_MS", "9"),
     ];
     assert_eq!(
         load("", &environment, &[]).expect("valid"),
@@ -87,22 +87,25 @@ fn other_variables_are_no_settings() {
 
 /// Regression: `ROOST_DATA_DIR` was silently ignored, and the node kept its data in its working directory.
 #[test]
-fn a_variable_with_other_underscores_than_its_setting_is_rejected() {
-    for right in variables(&defaults()) {
+fn rejects_variable_with_wrong_underscores() {
+    for right in variable_names(&defaults()) {
         let wrong = format!("ROOST_{}", right["ROOST_".len()..].replace("__", "_"));
         let wrong = wrong.replace("ROOST__", "ROOST_");
-        let error = rejected("", &[(&wrong, "1")], &[]);
+        let error = load_error("", &[(&wrong, "1")], &[]);
         assert_eq!(
             error,
             format!("{wrong} sets nothing: the variable for this setting is {right}")
         );
     }
-    let error = rejected("", &[("ROOST__RAFT__ELECTION_MS", "100")], &[]);
-    assert!(error.ends_with("is ROOST_RAFT__ELECTION_MS"), "{error}");
+    let error = load_error("", &[("ROOST__RAFT__ELECTION_TIMEOUT_MS", "100")], &[]);
+    assert!(
+        error.ends_with("is ROOST_RAFT__ELECTION_TIMEOUT_MS"),
+        "{error}"
+    );
 }
 
 #[test]
-fn a_list_is_written_as_in_the_file_or_with_commas() {
+fn lists_accept_toml_or_comma_syntax() {
     let read = |text: &str| {
         let token = ("ROOST_CLUSTER__TOKENS", "a");
         let config = load("", &[("ROOST_CLUSTER__INITIAL_NODES", text), token], &[]);
@@ -127,52 +130,55 @@ fn a_list_is_written_as_in_the_file_or_with_commas() {
 }
 
 #[test]
-fn unknown_keys_are_named() {
+fn error_names_unknown_key() {
     for (text, key) in [
         ("[raft]\nheart_beat = 1", "heart_beat"),
-        ("[rafts]\nelection_ms = 1", "rafts"),
+        ("[rafts]\nelection_timeout_ms = 1", "rafts"),
         ("colour = 1", "colour"),
     ] {
-        let error = rejected(text, &[], &[]);
+        let error = load_error(text, &[], &[]);
         assert!(
             error.contains(key) && error.contains("node.toml"),
             "{error}"
         );
         assert!(!error.contains('\n'), "one line: {error}");
     }
-    let error = rejected("", &[("ROOST_RAFT__HEART_BEAT", "1")], &[]);
+    let error = load_error("", &[("ROOST_RAFT__HEART_BEAT", "1")], &[]);
     assert!(
         error.contains("ROOST_RAFT__HEART_BEAT") && error.contains("raft.heart_beat"),
         "{error}"
     );
-    let error = rejected("", &[], &["raft.x.y=1"]);
+    let error = load_error("", &[], &["raft.x.y=1"]);
     assert!(error.contains("raft.x.y"), "{error}");
-    assert!(matches!(load("", &[], &["raft"]), Err(Error::NotAPair)));
+    assert!(matches!(
+        load("", &[], &["raft"]),
+        Err(Error::MalformedFlag)
+    ));
 }
 
 #[test]
-fn wrong_types_are_named() {
-    let error = rejected("[raft]\nelection_ms = \"50\"", &[], &[]);
+fn error_names_expected_type() {
+    let error = load_error("[raft]\nelection_timeout_ms = \"50\"", &[], &[]);
     assert!(
         error.contains("election_timeout_ms = \"50\"") && error.contains("line 2"),
         "{error}"
     );
-    let error = rejected("", &[("ROOST_RAFT__ELECTION_MS", "fast")], &[]);
+    let error = load_error("", &[("ROOST_RAFT__ELECTION_TIMEOUT_MS", "fast")], &[]);
     assert!(
         error.contains("raft.election_timeout_ms is a whole number"),
         "{error}"
     );
-    let error = rejected("", &[("ROOST__INSECURE", "yes")], &[]);
+    let error = load_error("", &[("ROOST__INSECURE", "yes")], &[]);
     assert!(error.contains("true or false"), "{error}");
-    let error = rejected("", &[("ROOST__RAFT", "1")], &[]);
+    let error = load_error("", &[("ROOST__RAFT", "1")], &[]);
     assert!(error.contains("section"), "{error}");
-    let error = rejected("", &[], &["listen.client=here"]);
+    let error = load_error("", &[], &["listen.client=here"]);
     assert!(error.contains("socket address"), "{error}");
 }
 
 #[test]
-fn bounds_are_checked() {
-    for (text, says) in [
+fn rejects_invalid_values() {
+    for (text, expected) in [
         (
             "[cluster]\nshards = 33",
             "cluster.shards must be a power of two",
@@ -196,69 +202,70 @@ fn bounds_are_checked() {
         ("name = \"\"", "name must be"),
         ("data_dir = \"\"", "data_dir is empty"),
     ] {
-        let error = rejected(text, &[], &[]);
-        assert!(error.contains(says), "{text}: {error}");
+        let error = load_error(text, &[], &[]);
+        assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
 #[test]
-fn beyond_loopback_only_when_said() {
-    let open = "[listen]\nclient = \"0.0.0.0:7400\"";
-    assert!(rejected(open, &[], &[]).contains("insecure = true"));
-    let config = load(open, &[("ROOST__INSECURE", "true")], &[]).expect("valid");
+fn non_loopback_listeners_require_tls_or_opt_in() {
+    let exposed = "[listen]\nclient = \"0.0.0.0:7400\"";
+    assert!(load_error(exposed, &[], &[]).contains("insecure = true"));
+    let config = load(exposed, &[("ROOST__INSECURE", "true")], &[]).expect("valid");
     assert_eq!(
         config.advertised_client(),
         "",
         "no client can connect to it"
     );
-    let error = rejected("[listen]\npeer = \"0.0.0.0:7500\"", &[], &[]);
+    let error = load_error("[listen]\npeer = \"0.0.0.0:7500\"", &[], &[]);
     assert!(error.contains("advertise.peer must be set"), "{error}");
     let config = load(
-        open,
+        exposed,
         &[],
         &["insecure=true", "advertise.client=roost.example:7400"],
     )
     .expect("valid");
     assert_eq!(config.advertised_client(), "roost.example:7400");
     assert_eq!(config.advertised_peer(), "127.0.0.1:7500");
-    assert_eq!(config.unencrypted_clients(), Some(config.listen.client));
+    assert_eq!(config.plaintext_listener(), Some(config.listen.client));
     let tls = "[tls]\ncertificate = \"tls.crt\"\nkey = \"tls.key\"\n";
-    let config = load(&format!("{tls}{open}"), &[], &[]).expect("encrypted");
-    assert_eq!(config.unencrypted_clients(), None);
-    assert!(rejected("[tls]\nkey = \"a\"", &[], &[]).contains("together"));
+    let config = load(&format!("{tls}{exposed}"), &[], &[]).expect("encrypted");
+    assert_eq!(config.plaintext_listener(), None);
+    assert!(load_error("[tls]\nkey = \"a\"", &[], &[]).contains("together"));
     load("[listen]\nhttp = \"0.0.0.0:7600\"", &[], &[]).expect("it has no secrets");
-    let error = rejected("[listen]\nadmin = \"0.0.0.0:7650\"", &[], &[]);
+    let error = load_error("[listen]\nadmin = \"0.0.0.0:7650\"", &[], &[]);
     assert!(error.contains("listen.admin must be a loopback"), "{error}");
 }
 
 /// A host that reaches the peer port can test guesses of a token.
 #[test]
-fn peers_beyond_loopback_share_a_strong_secret() {
-    let open = "[listen]\npeer = \"10.0.0.1:7500\"";
-    let error = rejected(open, &[], &[]);
+fn non_loopback_peers_require_strong_token() {
+    let exposed = "[listen]\npeer = \"10.0.0.1:7500\"";
+    let error = load_error(exposed, &[], &[]);
     assert!(error.contains("cluster.tokens is empty"), "{error}");
-    let strong = Token::draw();
+    let strong = Token::generate();
     let strong = strong.reveal();
-    load(open, &[], &[&format!("cluster.tokens={strong}")]).expect("valid");
-    let error = rejected(open, &[], &[&format!("cluster.tokens={strong},secret")]);
+    load(exposed, &[], &[&format!("cluster.tokens={strong}")]).expect("valid");
+    let error = load_error(exposed, &[], &[&format!("cluster.tokens={strong},secret")]);
     assert!(error.contains("weak"), "{error}");
 
     let nodes = "cluster.initial_nodes=127.0.0.1:7500,127.0.0.1:7501,127.0.0.1:7502";
-    let error = rejected("", &[], &[nodes]);
+    let error = load_error("", &[], &[nodes]);
     assert!(error.contains("cluster.tokens is empty"), "{error}");
     load("", &[], &[nodes, "cluster.tokens=secret"]).expect("valid on loopback");
-    assert!(rejected("[cluster]\ntokens = [\"\"]", &[], &[]).contains("empty token"));
+    assert!(load_error("[cluster]\ntokens = [\"\"]", &[], &[]).contains("empty token"));
 }
 
 #[test]
-fn a_provider_of_text_messages_is_described_completely() {
+fn sms_provider_requires_complete_settings() {
     let webhook = ["sms.provider=webhook", "sms.secret_file=sms.secret"];
-    let with = |more: &[&str]| load("", &[], &[&webhook, more].concat());
-    let config = with(&["sms.url=http://127.0.0.1:8080/", "sms.countries=49,43"]).expect("valid");
+    let load_with = |flags: &[&str]| load("", &[], &[&webhook, flags].concat());
+    let config =
+        load_with(&["sms.url=http://127.0.0.1:8080/", "sms.countries=49,43"]).expect("valid");
     assert!(config.sms.allows("+4915100000001") && !config.sms.allows("+33612345678"));
     assert!(!Sms::default().allows("+4915100000001"), "sign-up is off");
     let https = "sms.url=https://sms.example/send";
-    for (more, says) in [
+    for (flags, expected) in [
         (vec!["sms.url="], "sms.url must be a URL"),
         (vec!["sms.url=http://sms.example/"], "without encryption"),
         (vec![https, "sms.secret_file="], "sms.secret_file is empty"),
@@ -266,14 +273,14 @@ fn a_provider_of_text_messages_is_described_completely() {
         (vec!["sms.provider=twilio"], "sms.account must be"),
         (vec!["sms.provider=pigeon"], "twilio"),
     ] {
-        let error = with(&more).expect_err(says).to_string();
-        assert!(error.contains(says), "{more:?}: {error}");
+        let error = load_with(&flags).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{flags:?}: {error}");
     }
-    with(&["sms.provider=twilio", "sms.account=AC1", "sms.sender=Roost"]).expect("valid");
+    load_with(&["sms.provider=twilio", "sms.account=AC1", "sms.sender=Roost"]).expect("valid");
 }
 
 #[test]
-fn a_dump_is_the_config() {
+fn dump_round_trips() {
     let text = "[cluster]\ntokens = [\"secret-word\"]\nshards = 4\n[log]\nformat = \"json\"";
     let config = load(text, &[], &[]).expect("valid");
     assert_eq!(load(&config.dump(), &[], &[]).expect("a config"), config);
@@ -284,16 +291,16 @@ fn a_dump_is_the_config() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn error_names_missing_file() {
     let error = Config::load(Some(Path::new("/nowhere/node.toml")), [], []);
     let error = error.expect_err("no file").to_string();
     assert!(error.contains("/nowhere/node.toml"), "{error}");
 }
 
 #[test]
-fn memory_is_divided_completely() {
+fn cache_sizes_add_up_to_memory_bytes() {
     let mib = 1 << 20;
-    for (memory, log, written, cached) in
+    for (memory, log, write_buffer, block_cache) in
         [(12, 2, 7, 3), (48, 8, 28, 12), (6_144, 1_024, 128, 4_992)]
     {
         let storage = Storage {
@@ -301,17 +308,17 @@ fn memory_is_divided_completely() {
             ..Storage::default()
         };
         assert_eq!(storage.log_cache_bytes(), log * mib);
-        assert_eq!(storage.write_buffer_bytes(), written * mib);
-        assert_eq!(storage.block_cache_bytes(), cached * mib);
+        assert_eq!(storage.write_buffer_bytes(), write_buffer * mib);
+        assert_eq!(storage.block_cache_bytes(), block_cache * mib);
     }
 }
 
 /// Regression: with `0.0.0.0`, neither probes nor peers reached a pod in an IPv6-only cluster.
 #[test]
-fn the_kubernetes_manifests_listen_on_both_ip_families() {
+fn kubernetes_manifests_listen_on_both_ip_families() {
     let manifest =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/kubernetes/base/roost.toml");
-    let text = read(&manifest).expect("a readable file");
+    let text = read_file(&manifest).expect("a readable file");
     let listen = parse_file(&manifest, &text).expect("a valid config")["listen"].clone();
     for (port, address) in listen.as_table().expect("a section") {
         let address = address.as_str().expect("text");
@@ -320,7 +327,7 @@ fn the_kubernetes_manifests_listen_on_both_ip_families() {
 }
 
 #[test]
-fn proxy_settings_that_are_unsafe_or_ineffective_are_rejected() {
+fn rejects_unsafe_or_ineffective_proxy_settings() {
     let (trusted, client) = (
         "proxy.trusted=10.0.0.0/24,::1",
         "proxy.client=x-forwarded-for",
@@ -343,18 +350,21 @@ fn proxy_settings_that_are_unsafe_or_ineffective_are_rejected() {
             "without encryption",
         ),
     ] {
-        let error = rejected("", &[], flags);
+        let error = load_error("", &[], flags);
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
 }
 
 #[test]
-fn the_public_url_is_normalized_or_rejected() {
-    let with = |url: &str| load("", &[("ROOST_WEB__URL", url)], &[]);
-    let config = with("https://Example.com:443/team/chat/").expect("valid");
+fn public_url_is_normalized_or_rejected() {
+    let load_with = |url: &str| load("", &[("ROOST_WEB__URL", url)], &[]);
+    let config = load_with("https://Example.com:443/team/chat/").expect("valid");
     assert_eq!(config.web_url(), "https://example.com/team/chat");
     assert_eq!(config.web.base_path(), "/team/chat");
-    assert_eq!(with("http://[::1]:80").expect("valid").web.base_path(), "");
+    assert_eq!(
+        load_with("http://[::1]:80").expect("valid").web.base_path(),
+        ""
+    );
     for url in [
         "chat.example.com",
         "wss://example.com",
@@ -365,7 +375,7 @@ fn the_public_url_is_normalized_or_rejected() {
         "https://example.com//chat",
         "https://example.com/api/chat",
     ] {
-        let error = with(url).expect_err(url).to_string();
+        let error = load_with(url).expect_err(url).to_string();
         assert!(error.contains("web.url"), "{error}");
     }
 }

@@ -13,7 +13,7 @@ impl Config {
     ///
     /// # Errors
     /// Names the setting, the problem and the correction.
-    pub fn check(&self) -> Result<(), Error> {
+    pub fn validate(&self) -> Result<(), Error> {
         self.check_ranges("")?;
         self.cluster.check_ranges("cluster.")?;
         self.raft.check_ranges("raft.")?;
@@ -65,14 +65,15 @@ impl Config {
             "data_dir",
             "is empty; name a directory",
         )?;
-        let named = (1..=64).contains(&self.name.len()) && !self.name.contains(char::is_control);
-        require(named, "name", "must be 1 to 64 bytes of text")
+        let is_valid_name =
+            (1..=64).contains(&self.name.len()) && !self.name.contains(char::is_control);
+        require(is_valid_name, "name", "must be 1 to 64 bytes of text")
     }
 
     fn check_addresses(&self) -> Result<(), Error> {
         let listen = &self.listen;
         require(
-            self.insecure || self.unencrypted_clients().is_none(),
+            self.insecure || self.plaintext_listener().is_none(),
             "listen",
             "has an address for clients beyond loopback without encryption: set tls.certificate and tls.key, or insecure = true \
              if a proxy in front ends TLS",
@@ -159,14 +160,14 @@ impl Config {
             "must be a power of two, because a user's shard is the top bits of a hash",
         )?;
         let nodes = &cluster.initial_nodes;
-        for (place, node) in nodes.iter().enumerate() {
+        for (index, node) in nodes.iter().enumerate() {
             require(
                 is_host_port(node),
                 "cluster.initial_nodes",
                 "must be a list of host:port",
             )?;
             require(
-                !nodes[..place].contains(node),
+                !nodes[..index].contains(node),
                 "cluster.initial_nodes",
                 "names an address twice",
             )?;
@@ -178,7 +179,7 @@ impl Config {
         let tokens = &self.cluster.tokens;
         let is_local = self.listen.peer.ip().is_loopback();
         require(
-            !tokens.is_empty() || is_local && self.founding_nodes() == [self.advertised_peer()],
+            !tokens.is_empty() || is_local && self.bootstrap_nodes() == [self.advertised_peer()],
             "cluster.tokens",
             "is empty, so that no other node could connect: give all nodes the token that `roost token` prints",
         )?;
@@ -205,9 +206,13 @@ impl Config {
             "sms.countries",
             "must be a list of calling codes without +, such as [\"49\", \"43\"]",
         )?;
-        let named =
+        let is_valid_name =
             (1..=32).contains(&sms.app_name.len()) && !sms.app_name.contains(char::is_control);
-        require(named, "sms.app_name", "must be 1 to 32 bytes of text")?;
+        require(
+            is_valid_name,
+            "sms.app_name",
+            "must be 1 to 32 bytes of text",
+        )?;
         if sms.provider == SmsProvider::Off {
             return Ok(());
         }
@@ -277,9 +282,9 @@ impl Config {
             key,
             "must be a URL like https://service.example/send",
         )?;
-        let is_private = url.is_some_and(|url| url.scheme() == "https" || is_loopback(&url));
+        let is_secure = url.is_some_and(|url| url.scheme() == "https" || is_loopback(&url));
         require(
-            is_private || self.insecure,
+            is_secure || self.insecure,
             key,
             "is beyond loopback without encryption, so that others could read secrets: use https://, or set insecure = true",
         )
@@ -291,7 +296,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`Error::Fixed`].
-    pub fn check_fixed(&self, shards: u32, replication_factor: u32) -> Result<(), Error> {
+    pub fn check_immutable(&self, shards: u32, replication_factor: u32) -> Result<(), Error> {
         for (key, value, fixed) in [
             ("cluster.shards", self.shards, shards),
             (
@@ -301,7 +306,7 @@ impl Cluster {
             ),
         ] {
             if value != 0 && value != fixed {
-                return Err(Error::Fixed { key, value, fixed });
+                return Err(Error::Immutable { key, value, fixed });
             }
         }
         Ok(())
@@ -309,9 +314,12 @@ impl Cluster {
 
     /// The shards and the replication factor of a cluster that is founded with these settings.
     #[must_use]
-    pub fn founding(&self) -> (u32, u32) {
-        let or = |set, default| if set == 0 { default } else { set };
-        (or(self.shards, 16), or(self.replication_factor, 3))
+    pub fn bootstrap_params(&self) -> (u32, u32) {
+        let or_default = |set, default| if set == 0 { default } else { set };
+        (
+            or_default(self.shards, 16),
+            or_default(self.replication_factor, 3),
+        )
     }
 }
 
@@ -335,21 +343,21 @@ fn check_advertised(key: &'static str, text: &str, listen: SocketAddr) -> Result
 }
 
 fn is_domain(text: &str) -> bool {
-    let fits = |c: char| c.is_alphanumeric() && !c.is_uppercase() || "-.".contains(c);
-    (1..=253).contains(&text.len()) && text.chars().all(fits)
+    let is_allowed = |c: char| c.is_alphanumeric() && !c.is_uppercase() || "-.".contains(c);
+    (1..=253).contains(&text.len()) && text.chars().all(is_allowed)
 }
 
 fn is_host_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };
-    let host_is_one_word =
+    let is_valid_host =
         !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || "/@".contains(c));
-    host_is_one_word && port.parse::<u16>().is_ok_and(|port| port != 0)
+    is_valid_host && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
-fn require(holds: bool, key: &'static str, problem: &'static str) -> Result<(), Error> {
-    if holds {
+fn require(condition: bool, key: &'static str, problem: &'static str) -> Result<(), Error> {
+    if condition {
         Ok(())
     } else {
         Err(Error::Rejected { key, problem })

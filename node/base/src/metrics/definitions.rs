@@ -32,7 +32,7 @@ const COUNT: &[f64] = &[
     1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0,
 ];
 /// Numbers of rows that are kept for days.
-const IDS: &[f64] = &[
+const ROW_COUNT: &[f64] = &[
     1.0,
     10.0,
     100.0,
@@ -105,7 +105,7 @@ metrics! {
         "Bytes sent to clients and not acknowledged, each session bounded by 4 MiB."
     Gauge OUTGOING_FRAMES = "roost_session_outgoing_frames", Count;
         "Frames of all sessions that wait for clients to read, each session bounded by 4096."
-    Gauge WAITING_MARKS = "roost_session_pending_acks", Count;
+    Gauge PENDING_ACKS = "roost_session_pending_acks", Count;
         "Acknowledgements and read marks of all sessions that wait to be proposed, bounded by 256 per session."
     Counter REJECTED_SENDS = "roost_session_rejected_sends_total", Count, by "code";
         "Rejected sends, by code, including retryable rejections."
@@ -121,21 +121,21 @@ metrics! {
         "Bytes in all queues of a shard, each queue bounded by queue.bytes_max."
     Gauge RECEIPT_BYTES = "roost_shard_receipt_bytes", Bytes, by "shard";
         "Bytes of receipts that wait for devices in a shard, each user bounded by 16 MiB."
-    Counter FORGOTTEN_RECEIPTS = "roost_shard_dropped_receipts_total", Count;
+    Counter DROPPED_RECEIPTS = "roost_shard_dropped_receipts_total", Count;
         "Receipts dropped at 16 MiB per user or at queue.ttl_max_ms. Devices that had not acknowledged them are told."
     Counter EVICTED_ENTRIES = "roost_shard_evicted_entries_total", Count;
         "Entries removed from full queues after one device of the user had acknowledged them. Devices that lacked them are told."
     Counter DROPPED_COPIES = "roost_shard_dropped_copies_total", Count;
         "Copies of sent messages that found no room in their sender's own queue. The sender's other devices do not get them."
-    Histogram RECIPIENT_ENTRIES = "roost_shard_recipient_entries", Count, in IDS;
+    Histogram RECIPIENT_ENTRIES = "roost_shard_recipient_entries", Count, in ROW_COUNT;
         "Entries in a user's queue, recorded at each send to the user, bounded by queue.entries_max."
     Histogram RECIPIENT_BYTES = "roost_shard_recipient_bytes", Bytes, in BYTES;
         "Bytes in a user's queue, recorded at each send to the user, bounded by queue.bytes_max."
-    Histogram SENDER_IDS = "roost_shard_sender_ids", Count, in IDS;
+    Histogram SENDER_IDS = "roost_shard_sender_ids", Count, in ROW_COUNT;
         "Message ids remembered for a sender device, recorded at each send, bounded by queue.sender_ids_max."
-    Histogram SENDER_CHAINS = "roost_shard_sender_producers", Count, in COUNT;
+    Histogram SENDER_PRODUCERS = "roost_shard_sender_producers", Count, in COUNT;
         "Chains remembered for a sender device and recipient, recorded at each send, bounded by 64."
-    Histogram READ_MARKS = "roost_shard_read_marks", Count, in IDS;
+    Histogram READ_MARKS = "roost_shard_read_marks", Count, in ROW_COUNT;
         "Read marks of a user, recorded when the user reads in a new conversation, bounded by 100000."
     Histogram DEVICES = "roost_shard_user_devices", Count, in COUNT;
         "Devices of a user, recorded when one is added, bounded by 32."
@@ -147,7 +147,7 @@ metrics! {
         "Outbox rows of a shard, each destination bounded by 1000000 receipts and 100000 copies of messages."
     Gauge OUTBOX_COPY_BYTES = "roost_shard_outbox_copy_bytes", Bytes, by "shard";
         "Bytes of copies of messages that wait in a shard for the shards of their senders, each destination bounded by 64 MiB."
-    Gauge DAILY_TEXTS = "roost_sms_daily_messages", Count, by "shard";
+    Gauge DAILY_SMS = "roost_sms_daily_messages", Count, by "shard";
         "Text messages with PINs that the cluster asked for on the last day (UTC) that had any, bounded by sms.per_day_max. The first shard counts them, or the second one while the first has no leader."
     Counter EXPIRED_ENTRIES = "roost_shard_expired_entries_total", Count;
         "Entries that expired before any device had them. Their senders are told."
@@ -167,7 +167,7 @@ metrics! {
         "Time from the proposal of a batch until the leader has applied it."
     Counter UNKNOWN_PROPOSALS = "roost_replica_unknown_proposals_total", Count;
         "Proposals without a known result. Their callers send them again."
-    Gauge WAITING_READS = "roost_replica_pending_reads", Count, by "shard";
+    Gauge PENDING_READS = "roost_replica_pending_reads", Count, by "shard";
         "Reads that wait until a quorum confirms the leader, bounded by 16384 per shard."
     Gauge ATTACHMENTS = "roost_replica_attachments", Count, by "shard";
         "Attachments of devices at a shard's leader. Together with watches bounded by session.sessions_max, or 100000 if that is more."
@@ -199,11 +199,11 @@ metrics! {
         "Size of the Raft log of this node's replica. All replicas together are bounded by raft.log_bytes_max."
     Gauge LOG_CACHE_BYTES = "roost_raft_log_cache_bytes", Bytes;
         "Log entries cached in memory, all replicas of the node together, bounded by a sixth of storage.memory_bytes."
-    Gauge KNOWN_ROWS_BYTES = "roost_raft_row_cache_bytes", Bytes;
+    Gauge ROW_CACHE_BYTES = "roost_raft_row_cache_bytes", Bytes;
         "Decoded rows cached in memory, all replicas of the node together, bounded by 256 KiB for each replica and each of six kinds of row."
-    Gauge GATHERED_BYTES = "roost_raft_pending_apply_bytes", Bytes;
+    Gauge PENDING_APPLY_BYTES = "roost_raft_pending_apply_bytes", Bytes;
         "Committed entries that this node's followers have gathered to apply together, bounded by 512 KiB for each replica."
-    Gauge WAITING_APPENDS = "roost_raft_pending_appends", Count, by "shard";
+    Gauge PENDING_APPENDS = "roost_raft_pending_appends", Count, by "shard";
         "Append requests that wait at this node's replica of a shard, bounded by 8."
     Counter SNAPSHOTS = "roost_raft_installed_snapshots_total", Count;
         "Snapshots that replicas of this node installed, because the entries that they lacked were purged from the leader's log."
@@ -233,7 +233,7 @@ metrics! {
         "Times that a sync took longer than three times raft.election_timeout_ms and the node stopped its heartbeats."
     Gauge MISSING_FILES = "roost_media_missing_files", Count;
         "Files of users of which this node lacks its copy. It fetches them from the others."
-    Counter FAILED_MOVES = "roost_media_tiering_failures_total", Count;
+    Counter TIERING_FAILURES = "roost_media_tiering_failures_total", Count;
         "Times that media.bucket took no files. They stay on the nodes' disks until it does."
     Gauge DISK_FREE_BYTES = "roost_storage_disk_free_bytes", Bytes;
         "Free bytes on the file system of the data directory."
@@ -247,19 +247,19 @@ metrics! {
         "Size of all files of the write-ahead log, bounded by 256 MiB."
     Gauge DELETED_RANGES = "roost_storage_deleted_ranges", Count;
         "Key ranges whose deleted rows may still be in files, without the ranges being reclaimed at the moment, bounded by 32768."
-    Histogram RECLAIM_LATENCY = "roost_storage_purge_latency_seconds", Seconds, in LATENCY_SECONDS;
+    Histogram PURGE_LATENCY = "roost_storage_purge_latency_seconds", Seconds, in LATENCY_SECONDS;
         "Duration of one removal of deleted rows from all files."
-    Counter RECLAIMED_RANGES = "roost_storage_purged_ranges_total", Count;
+    Counter PURGED_RANGES = "roost_storage_purged_ranges_total", Count;
         "Key ranges whose deleted rows were removed from all files."
     Counter REWRITTEN_BYTES = "roost_storage_rewritten_bytes_total", Bytes;
         "Bytes of table files that were rewritten to remove deleted rows."
-    Gauge WAITING_RANGES = "roost_storage_pending_purge_ranges", Count;
+    Gauge PENDING_PURGE_RANGES = "roost_storage_pending_purge_ranges", Count;
         "Key ranges with deleted rows that cannot be removed until a snapshot ends."
 
     // Router.
     Counter FORWARDS = "roost_router_forwards_total", Count, by "outcome";
         "Requests sent to a shard's leader, by outcome. Each retry counts."
-    Gauge RUNNING_PUMPS = "roost_router_outbox_relays", Count;
+    Gauge OUTBOX_RELAYS = "roost_router_outbox_relays", Count;
         "Tasks that carry outbox rows to other shards, bounded by twice the number of shards led here times all shards."
     Counter OUTBOX_RETRIES = "roost_router_outbox_retries_total", Count;
         "Failed attempts to carry outbox rows to their destination. They are retried."
@@ -275,7 +275,7 @@ metrics! {
         "Calls of this node that wait for an answer, bounded by 8192 for each other node."
     Gauge SERVED_CALLS = "roost_peer_served_calls", Count, by "lane";
         "Calls of other nodes that this node is answering, bounded by 8192 for each other node."
-    Gauge WAITING_GRANTS = "roost_peer_pending_grants", Count;
+    Gauge PENDING_GRANTS = "roost_peer_pending_grants", Count;
         "Grants and detaches that wait to be sent, bounded by one for each push and attachment that they answer."
     Counter FAILED_CALLS = "roost_peer_failed_calls_total", Count, by "reason";
         "Calls that got no answer, by reason: unreachable, timed_out, overloaded, too_large, failed."
@@ -287,11 +287,11 @@ metrics! {
         "Bytes of one frame between two nodes."
 
     // Text messages to phones.
-    Counter TEXTS = "roost_sms_messages_total", Count, by "result";
+    Counter SMS_ATTEMPTS = "roost_sms_messages_total", Count, by "result";
         "Attempts to send a text message with a PIN, by result: sent, retried (will be tried again), given_up."
-    Histogram TEXT_DELAY = "roost_sms_delay_seconds", Seconds, in DELIVERY_SECONDS;
+    Histogram SMS_DELAY = "roost_sms_delay_seconds", Seconds, in DELIVERY_SECONDS;
         "Time from the request for a PIN until the provider has taken its text message."
-    Gauge SENDING_TEXTS = "roost_sms_in_flight_messages", Count;
+    Gauge IN_FLIGHT_SMS = "roost_sms_in_flight_messages", Count;
         "Text messages that this node is sending to the provider, bounded by 32."
 
     // Webhooks of services.
@@ -299,15 +299,15 @@ metrics! {
         "Calls of the webhooks of services, by result: done, retried (will be tried again)."
     Counter REJECTED_REPLIES = "roost_webhook_rejected_replies_total", Count;
         "Replies of webhooks that were not sent, because they were unreadable, answered a reply, or were rejected."
-    Gauge CALLING_WEBHOOKS = "roost_webhook_open_calls", Count, by "attempt";
+    Gauge OPEN_WEBHOOK_CALLS = "roost_webhook_open_calls", Count, by "attempt";
         "Webhooks that this node is calling, by attempt: first, repeated. Each is bounded by 32."
 
     // Wake-ups of devices.
-    Counter WAKES = "roost_push_notifications_total", Count, by "result";
+    Counter PUSH_NOTIFICATIONS = "roost_push_notifications_total", Count, by "result";
         "Wake-ups by result: sent, retried (will be tried again), invalid_token (the device is not woken any more)."
-    Histogram WAKE_DELAY = "roost_push_delay_seconds", Seconds, in DELIVERY_SECONDS;
+    Histogram PUSH_DELAY = "roost_push_delay_seconds", Seconds, in DELIVERY_SECONDS;
         "Time from the plan to wake a device until its push service has taken the call."
-    Gauge SENDING_WAKES = "roost_push_in_flight_notifications", Count, by "service";
+    Gauge IN_FLIGHT_PUSH_NOTIFICATIONS = "roost_push_in_flight_notifications", Count, by "service";
         "Wake-ups that this node is sending, for each push service bounded by 32."
 
     // The canary: test messages through each shard.
@@ -337,6 +337,6 @@ metrics! {
         "Log lines that were lost because standard error was not read in time, or could not be written."
     Gauge READY = "roost_node_ready", Count;
         "1 while the node is ready, else 0."
-    Gauge BOUND = "roost_config_limit", Count, by "setting";
+    Gauge CONFIG_LIMIT = "roost_config_limit", Count, by "setting";
         "A bound that is a setting, by its name. Divide the matching gauge by it to see how full it is."
 }

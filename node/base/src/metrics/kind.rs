@@ -48,7 +48,7 @@ impl Label for &'static str {
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 
 /// Notes that the process-wide recorder is installed, so that handles are cached from now on.
-pub(super) fn installed() {
+pub(super) fn mark_installed() {
     IS_INSTALLED.store(true, Ordering::Release);
 }
 

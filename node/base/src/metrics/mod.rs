@@ -59,12 +59,13 @@ impl Exposition {
             });
             samples.sum::<f64>()
         };
-        let events = |histogram: &Histogram| sum(&format!("{}_count", histogram.name())) as u64;
+        let sample_count =
+            |histogram: &Histogram| sum(&format!("{}_count", histogram.name())) as u64;
         Load {
-            accepted: events(&ACCEPT_LATENCY),
-            delivered: events(&DELIVERY_LATENCY),
+            accepted: sample_count(&ACCEPT_LATENCY),
+            delivered: sample_count(&DELIVERY_LATENCY),
             rejected: sum(REJECTED_SENDS.name()) as u64,
-            syncs: events(&SYNC_LATENCY),
+            syncs: sample_count(&SYNC_LATENCY),
             sync_seconds: sum(&format!("{}_sum", SYNC_LATENCY.name())),
             sessions: sum(SESSIONS.name()) as u64,
             disk_free_ratio: sum(DISK_FREE_RATIO.name()),
@@ -83,7 +84,7 @@ impl Exposition {
 /// When another recorder is installed.
 pub fn install() -> Result<Exposition, BuildError> {
     let handle = builder()?.install_recorder()?;
-    kind::installed();
+    kind::mark_installed();
     with_recorder(|recorder| describe(recorder));
     let process = Collector::default();
     process.describe();
@@ -94,11 +95,11 @@ pub fn install() -> Result<Exposition, BuildError> {
 }
 
 /// Exposes the bounds that are settings, so that they can be compared with the gauges.
-pub fn set_bounds(config: &Config) {
+pub fn export_limits(config: &Config) {
     macro_rules! set {
         ($($section:ident: $($setting:ident)*;)*) => { $($(
             let bound = concat!(stringify!($section), ".", stringify!($setting));
-            BOUND.of(bound).set(config.$section.$setting as f64);
+            CONFIG_LIMIT.of(bound).set(config.$section.$setting as f64);
         )*)* };
     }
     set! {

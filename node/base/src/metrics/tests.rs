@@ -65,7 +65,7 @@ const UNITS: &[&str] = &[
 
 /// Every name follows the rule, has a description and is unique.
 #[test]
-fn names_follow_the_rule() {
+fn names_follow_convention() {
     let mut names: Vec<&str> = ALL.iter().map(|(_, metric)| metric.name).collect();
     for (
         kind,
@@ -83,11 +83,11 @@ fn names_follow_the_rule() {
             *kind == "Counter",
             "{name}: counters end in _total"
         );
-        let words: Vec<&str> = rest.unwrap_or(name).split('_').collect();
-        assert_eq!(words[0], "roost", "{name}");
-        assert!(MODULES.contains(&words[1]), "{name}: unknown module");
+        let parts: Vec<&str> = rest.unwrap_or(name).split('_').collect();
+        assert_eq!(parts[0], "roost", "{name}");
+        assert!(MODULES.contains(&parts[1]), "{name}: unknown module");
         assert!(
-            words.len() > 2 && UNITS.contains(&words[words.len() - 1]),
+            parts.len() > 2 && UNITS.contains(&parts[parts.len() - 1]),
             "{name}: unknown unit"
         );
         assert!(help.len() > 20 && help.ends_with('.'), "{name}: {help}");
@@ -106,21 +106,25 @@ fn names_follow_the_rule() {
 
 /// Units agree with names.
 #[test]
-fn units_are_base_units() {
+fn units_match_name_suffixes() {
     for (_, Definition { name, unit, .. }) in ALL {
-        let named = name.trim_end_matches("_total");
+        let base_name = name.trim_end_matches("_total");
         assert_eq!(
-            named.ends_with("_seconds"),
+            base_name.ends_with("_seconds"),
             *unit == Unit::Seconds,
             "{name}"
         );
-        assert_eq!(named.ends_with("_bytes"), *unit == Unit::Bytes, "{name}");
+        assert_eq!(
+            base_name.ends_with("_bytes"),
+            *unit == Unit::Bytes,
+            "{name}"
+        );
     }
 }
 
 /// A recorded value is rendered with its description, and histograms have buckets.
 #[test]
-fn recorded_is_rendered() {
+fn renders_recorded_values() {
     let recorder = builder().expect("buckets are valid").build_recorder();
     ::metrics::with_local_recorder(&recorder, || {
         describe(&recorder);
@@ -130,7 +134,7 @@ fn recorded_is_rendered() {
         REJECTED_SENDS.of("QUEUE_FULL").increment(1);
         let mut config = Config::default();
         config.session.sessions_max = 100_000;
-        set_bounds(&config);
+        export_limits(&config);
     });
     let text = recorder.handle().render();
     for line in [

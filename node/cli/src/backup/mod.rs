@@ -17,13 +17,13 @@ use roost_server::backup;
 use roost_server::backup::{Backup, Key, Plan, Repository, Retention, Scope};
 use serde_json::{Value, json};
 
-use self::output::{Output, rate, summary};
+use self::output::{Output, format_throughput, summary};
 pub(crate) use self::restore::{Args as RestoreArgs, run as restore};
 use crate::connection_args::{AdminArgs, ServerArgs};
 use crate::exit_code::{Exit, Failure};
 
 /// Time between two progress lines on a terminal, and in a log.
-const PROGRESS_EVERY: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
+const PROGRESS_INTERVALS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(10)];
 
 /// A cluster whose newest backup is younger than this may still be running.
 const STOPPED_AFTER: Duration = Duration::from_secs(2 * 86_400);
@@ -86,13 +86,13 @@ struct Selection {
 struct RetentionArgs {
     /// Keep the cluster's last backup of each of the last N days (UTC) that have one, and delete
     /// the backups that no --keep option keeps.
-    #[arg(long, value_name = "N", value_parser = at_least_one())]
+    #[arg(long, value_name = "N", value_parser = positive_count_parser())]
     keep_daily: Option<u16>,
     /// Keep the cluster's last backup of each of the last N weeks that have one.
-    #[arg(long, value_name = "N", value_parser = at_least_one())]
+    #[arg(long, value_name = "N", value_parser = positive_count_parser())]
     keep_weekly: Option<u16>,
     /// Keep the cluster's last N backups.
-    #[arg(long, value_name = "N", value_parser = at_least_one())]
+    #[arg(long, value_name = "N", value_parser = positive_count_parser())]
     keep_last: Option<u16>,
 }
 
@@ -136,19 +136,20 @@ impl RepositoryArgs {
         let file = self.key_file.display();
         let text = fs::read_to_string(&self.key_file);
         let text = text.map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))?;
-        let no_key = || Failure::usage(format!("{file} holds no key; `roost token` prints one"));
-        Key::parse(&text).ok_or_else(no_key)
+        let invalid_key =
+            || Failure::usage(format!("{file} holds no key; `roost token` prints one"));
+        Key::parse(&text).ok_or_else(invalid_key)
     }
 
     async fn open(&self) -> Result<Repository, Failure> {
         Repository::open(&self.location, self.key()?)
             .await
-            .map_err(failure)
+            .map_err(to_failure)
     }
 }
 
 impl RetentionArgs {
-    fn get(&self) -> Retention {
+    fn policy(&self) -> Retention {
         let count = |option: Option<u16>| option.map_or(0, usize::from);
         Retention {
             last: count(self.keep_last),
@@ -158,16 +159,16 @@ impl RetentionArgs {
     }
 }
 
-fn at_least_one() -> clap::builder::RangedI64ValueParser<u16> {
+fn positive_count_parser() -> clap::builder::RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(1..)
 }
 
 async fn init(args: &RepositoryArgs) -> Result<Exit, Failure> {
     Repository::init(&args.location, args.key()?)
         .await
-        .map_err(failure)?;
+        .map_err(to_failure)?;
     let mut output = Output::new(args.json);
-    output.line(format!(
+    output.print_line(format!(
         "created the repository {}. Keep a copy of the key away from the cluster",
         args.location
     ))?;
@@ -184,14 +185,17 @@ async fn write(
     let (repository, secret_file) = (args.open().await?, admin.secret_file());
     let (admin, mut output) = (admin.admin(server)?, Output::new(args.json));
     let warn = |error: &anyhow::Error| eprintln!("retrying: {error:#}");
-    let work = repository.locked(async |lock| {
-        let began = Instant::now();
+    let work = repository.with_lock(async |lock| {
+        let started = Instant::now();
         let written = backup::write(&admin, &repository, lock, &secret_file, &warn).await?;
-        let (name, contents) = (&written.name, &written.contents);
+        let (name, contents) = (&written.name, &written.manifest);
         let bytes = contents.shard_bytes.iter().sum::<u64>() + written.new_file_bytes;
-        output.line(format!("backup {name}: {}", summary(contents)))?;
-        output.line(format!("copied and verified {}", rate(bytes, began)))?;
-        output.set("backup", output::backup(name, contents));
+        output.print_line(format!("backup {name}: {}", summary(contents)))?;
+        output.print_line(format!(
+            "copied and verified {}",
+            format_throughput(bytes, started)
+        ))?;
+        output.set("backup", output::backup_json(name, contents));
         output.set("copied_bytes", bytes);
         if written.newly_missing > 0 {
             return Ok(false);
@@ -199,9 +203,9 @@ async fn write(
         // This comes first, so that a prune that fails does not also raise the alert for old
         // backups.
         admin.finish_backup(contents.time_ms).await?;
-        let plan = Plan::new(&repository, Scope::ReplacedBy(retention.get(), name)).await?;
+        let plan = Plan::new(&repository, Scope::ReplacedBy(retention.policy(), name)).await?;
         plan.execute(&repository, lock).await?;
-        output.plan(&plan, false, false)?;
+        output.report_prune(&plan, false, false)?;
         Ok(true)
     });
     let result = match with_progress(&repository, work).await {
@@ -210,7 +214,7 @@ async fn write(
             Exit::Unavailable,
             "the backup lacks files that the cluster cannot read; the next one tries them again",
         )),
-        Err(error) => Err(failure(error)),
+        Err(error) => Err(to_failure(error)),
     };
     output.finish(result)
 }
@@ -218,33 +222,33 @@ async fn write(
 async fn prune(args: &PruneArgs) -> Result<Exit, Failure> {
     let repository = args.repository.open().await?;
     if let (Some(cluster), false) = (&args.delete_cluster, args.force) {
-        check_is_stopped(&repository, cluster)
+        ensure_cluster_stopped(&repository, cluster)
             .await
-            .map_err(failure)?;
+            .map_err(to_failure)?;
     }
     let scope = match &args.delete_cluster {
         Some(cluster) => Scope::Cluster(cluster),
-        None => Scope::Expired(args.retention.get(), args.cluster.as_deref()),
+        None => Scope::Expired(args.retention.policy(), args.cluster.as_deref()),
     };
     let work = async {
         if args.dry_run {
             return Plan::new(&repository, scope).await;
         }
-        let locked = repository.locked(async |lock| {
+        let locked = repository.with_lock(async |lock| {
             let plan = Plan::new(&repository, scope).await?;
             plan.execute(&repository, lock).await?;
             Ok(plan)
         });
         locked.await
     };
-    let plan = with_progress(&repository, work).await.map_err(failure)?;
+    let plan = with_progress(&repository, work).await.map_err(to_failure)?;
     let mut output = Output::new(args.repository.json);
-    output.plan(&plan, args.dry_run, true)?;
+    output.report_prune(&plan, args.dry_run, true)?;
     output.finish(Ok(()))
 }
 
 /// Guards against taking a rehearsal for the successor of the real cluster.
-async fn check_is_stopped(repository: &Repository, cluster: &str) -> anyhow::Result<()> {
+async fn ensure_cluster_stopped(repository: &Repository, cluster: &str) -> anyhow::Result<()> {
     let now = Duration::from_millis(system_wall_clock()());
     for newest in repository.select(None, Some(cluster)).await? {
         anyhow::ensure!(
@@ -259,9 +263,9 @@ async fn check_is_stopped(repository: &Repository, cluster: &str) -> anyhow::Res
 async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
     let (repository, mut output) = (args.open().await?, Output::new(args.json));
     let (mut backups, mut result) = (Vec::new(), Ok(()));
-    for name in repository.backups().await.map_err(failure)? {
-        let (text, value) = match repository.contents(&name).await {
-            Ok(contents) => (summary(&contents), output::backup(&name, &contents)),
+    for name in repository.list_backups().await.map_err(to_failure)? {
+        let (text, value) = match repository.read_manifest(&name).await {
+            Ok(contents) => (summary(&contents), output::backup_json(&name, &contents)),
             Err(error) => {
                 result = Err(Failure::new(Exit::Rejected, "some backups cannot be read"));
                 let error = format!("{error:#}");
@@ -272,7 +276,7 @@ async fn list(args: &RepositoryArgs) -> Result<Exit, Failure> {
                 )
             }
         };
-        output.line(format!("{name}  {text}"))?;
+        output.print_line(format!("{name}  {text}"))?;
         backups.push(value);
     }
     if backups.is_empty() {
@@ -291,17 +295,17 @@ async fn verify(args: &Selection) -> Result<Exit, Failure> {
         .select(args.backup.as_deref(), args.cluster.as_deref())
         .await;
     let (mut backups, mut result): (Vec<Value>, _) = (Vec::new(), Ok(()));
-    for name in names.map_err(failure)? {
+    for name in names.map_err(to_failure)? {
         let (states, files) = match Backup::open(&repository, name.clone()).await {
             Ok(mut backup) => {
-                let flaws = with_progress(&repository, backup.verify()).await;
-                if flaws.states.is_empty() && flaws.files.is_empty() {
-                    output.line(format!(
+                let problems = with_progress(&repository, backup.verify()).await;
+                if problems.states.is_empty() && problems.files.is_empty() {
+                    output.print_line(format!(
                         "backup {name} is intact: {}",
-                        summary(&backup.contents)
+                        summary(&backup.manifest)
                     ))?;
                 }
-                (flaws.states, flaws.files)
+                (problems.states, problems.files)
             }
             Err(error) => (vec![error], Vec::new()),
         };
@@ -312,7 +316,7 @@ async fn verify(args: &Selection) -> Result<Exit, Failure> {
             .collect();
         errors
             .iter()
-            .try_for_each(|error| output.line(error.clone()))?;
+            .try_for_each(|error| output.print_line(error.clone()))?;
         if !errors.is_empty() {
             let consequence = if states.is_empty() {
                 "can be restored only without these files; the next backup copies them again"
@@ -333,21 +337,21 @@ async fn verify(args: &Selection) -> Result<Exit, Failure> {
 
 /// Runs `work`, and meanwhile reports the repository's progress on standard error.
 async fn with_progress<T>(repository: &Repository, work: impl Future<Output = T>) -> T {
-    let every = PROGRESS_EVERY[usize::from(!stderr().is_terminal())];
+    let interval = PROGRESS_INTERVALS[usize::from(!stderr().is_terminal())];
     let progress = Arc::clone(&repository.progress);
     // A task of its own, because a restore blocks its thread while it writes.
     let report = tokio::spawn(async move {
         loop {
-            tokio::time::sleep(every).await;
+            tokio::time::sleep(interval).await;
             eprintln!("{progress}");
         }
     });
-    let done = work.await;
+    let result = work.await;
     report.abort();
-    done
+    result
 }
 
-fn failure(error: anyhow::Error) -> Failure {
+fn to_failure(error: anyhow::Error) -> Failure {
     match error.downcast::<AdminError>() {
         Ok(error) => error.into(),
         Err(error) if error.is::<config::Error>() => Failure::usage(error.to_string()),

@@ -8,7 +8,7 @@ use roost_server::backup::{Name, Plan, Verdict};
 use serde_json::{Map, Value, json};
 
 use crate::exit_code::{Exit, Failure};
-use crate::output::time;
+use crate::output::format_time;
 
 /// Prints lines at once, or collects the fields of the JSON object.
 pub(super) struct Output {
@@ -23,7 +23,7 @@ impl Output {
         }
     }
 
-    pub(super) fn line(&self, line: String) -> io::Result<()> {
+    pub(super) fn print_line(&self, line: String) -> io::Result<()> {
         match self.object {
             Some(_) => Ok(()),
             None => writeln!(stdout(), "{line}"),
@@ -37,11 +37,11 @@ impl Output {
     }
 
     /// Reports a prune. Without `lists_kept`, prints only what is deleted or damaged.
-    pub(super) fn plan(
+    pub(super) fn report_prune(
         &mut self,
         plan: &Plan,
         is_dry_run: bool,
-        lists_kept: bool,
+        list_kept: bool,
     ) -> io::Result<()> {
         let (keep, delete) = if is_dry_run {
             ("would keep", "would delete")
@@ -52,7 +52,7 @@ impl Output {
         for (name, verdict) in &plan.backups {
             let (action, line) = match verdict {
                 Verdict::Keep => ("keep", format!("{keep} {name}")),
-                Verdict::KeepDamaged => {
+                Verdict::KeepCorrupt => {
                     ("keep-damaged", format!("{keep} {name}, which is DAMAGED"))
                 }
                 Verdict::Delete => ("delete", format!("{delete} {name}")),
@@ -61,14 +61,14 @@ impl Output {
                     format!("{delete} {name}, which is incomplete"),
                 ),
             };
-            if lists_kept || *verdict != Verdict::Keep {
-                self.line(line)?;
+            if list_kept || *verdict != Verdict::Keep {
+                self.print_line(line)?;
             }
             backups.push(json!({"name": name.to_string(), "action": action}));
         }
-        if lists_kept || plan.bytes > 0 {
+        if list_kept || plan.bytes > 0 {
             let size = megabytes(plan.bytes);
-            self.line(format!(
+            self.print_line(format!(
                 "{delete} {size:.1} MB in all, with {} unused files",
                 plan.files
             ))?;
@@ -90,17 +90,17 @@ impl Output {
     }
 }
 
-pub(super) fn backup(name: &Name, contents: &BackupManifest) -> Value {
+pub(super) fn backup_json(name: &Name, contents: &BackupManifest) -> Value {
     json!({
         "name": name.to_string(),
         "number": name.sequence,
-        "time": time(name.time_s * 1_000),
+        "time": format_time(name.time_s * 1_000),
         "cluster": contents.cluster_id,
         "shards": contents.shard_bytes.len(),
         "state_bytes": contents.shard_bytes.iter().sum::<u64>(),
-        "files": files(contents, FileCopy::Stored).count(),
-        "file_bytes": files(contents, FileCopy::Stored).sum::<u64>(),
-        "missing_files": files(contents, FileCopy::Missing).count(),
+        "files": file_sizes(contents, FileCopy::Stored).count(),
+        "file_bytes": file_sizes(contents, FileCopy::Stored).sum::<u64>(),
+        "missing_files": file_sizes(contents, FileCopy::Missing).count(),
     })
 }
 
@@ -110,22 +110,22 @@ pub(super) fn summary(contents: &BackupManifest) -> String {
         contents.cluster_id,
         contents.shard_bytes.len(),
         megabytes(contents.shard_bytes.iter().sum()),
-        files(contents, FileCopy::Stored).count(),
-        megabytes(files(contents, FileCopy::Stored).sum()),
+        file_sizes(contents, FileCopy::Stored).count(),
+        megabytes(file_sizes(contents, FileCopy::Stored).sum()),
     );
-    match files(contents, FileCopy::Missing).count() {
+    match file_sizes(contents, FileCopy::Missing).count() {
         0 => text,
         missing => format!("{text}, {missing} files are MISSING"),
     }
 }
 
-pub(super) fn rate(bytes: u64, began: Instant) -> String {
-    let (size, seconds) = (megabytes(bytes), began.elapsed().as_secs_f64());
+pub(super) fn format_throughput(bytes: u64, started: Instant) -> String {
+    let (size, seconds) = (megabytes(bytes), started.elapsed().as_secs_f64());
     format!("{size:.1} MB in {seconds:.1} s, {:.1} MB/s", size / seconds)
 }
 
 /// Returns the sizes of the files in this state.
-fn files(contents: &BackupManifest, copy: FileCopy) -> impl Iterator<Item = u64> {
+fn file_sizes(contents: &BackupManifest, copy: FileCopy) -> impl Iterator<Item = u64> {
     let files = contents.files.iter();
     files
         .filter(move |file| file.copy() == copy)

@@ -11,11 +11,11 @@ use roost_server::backup::{Backup, Name, Repository};
 use roost_server::node;
 use serde_json::{Value, json};
 
-use super::output::{self, Output, rate, summary};
-use super::{Selection, failure, with_progress};
+use super::output::{self, Output, format_throughput, summary};
+use super::{Selection, to_failure, with_progress};
 use crate::exit_code::{Exit, Failure};
 use crate::node::Settings;
-use crate::output::time;
+use crate::output::format_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -34,7 +34,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
-    let (config, began) = (args.settings.load()?, Instant::now());
+    let (config, started) = (args.settings.load()?, Instant::now());
     let mut replay = Replay::default();
     for path in &args.replay {
         let file = path.display().to_string();
@@ -43,41 +43,43 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         added.map_err(|error| Failure::usage(format!("{error:#}")))?;
     }
     let repository = args.selection.repository.open().await?;
-    let name = select(&repository, &args.selection).await?;
+    let name = select_backup(&repository, &args.selection).await?;
     let backup = Backup::open(&repository, name).await;
     let backup = backup.context("nothing is restored; choose an older backup with --backup");
-    let mut backup = backup.map_err(failure)?;
+    let mut backup = backup.map_err(to_failure)?;
     let restore = node::restore(&config, &mut backup, &mut replay, args.without_lost_files);
-    let restored = with_progress(&repository, restore).await.map_err(failure)?;
+    let restored = with_progress(&repository, restore)
+        .await
+        .map_err(to_failure)?;
 
-    let (name, contents) = (&backup.name, &backup.contents);
+    let (name, contents) = (&backup.name, &backup.manifest);
     let mut output = Output::new(args.selection.repository.json);
-    output.line(format!("restored backup {name}: {}", summary(contents)))?;
-    output.line(format!(
+    output.print_line(format!("restored backup {name}: {}", summary(contents)))?;
+    output.print_line(format!(
         "verified and wrote {}",
-        rate(backup.bytes(), began)
+        format_throughput(backup.bytes(), started)
     ))?;
-    output.line(format!(
+    output.print_line(format!(
         "new cluster {}: {} accounts, {} queued messages",
         restored.cluster_id, restored.accounts, restored.entries
     ))?;
     for line in replay_report(replay.entries()) {
-        output.line(line)?;
+        output.print_line(line)?;
     }
-    let unless = if args.replay.is_empty() {
+    let replay_hint = if args.replay.is_empty() {
         "; see --replay"
     } else {
         ", unless replayed"
     };
-    output.line(format!(
-        "All changes since {} are undone{unless}: removed devices, erased accounts and revoked \
+    output.print_line(format!(
+        "All changes since {} are undone{replay_hint}: removed devices, erased accounts and revoked \
          tokens are back, and blocks and new accounts are gone.\n\
          Next: make sure that no node of the old cluster runs. Start this node with the same \
          settings, and then the others with empty data directories. The new admin token is in {}.",
-        time(contents.time_ms),
+        format_time(contents.time_ms),
         config.data_dir.display(),
     ))?;
-    output.set("backup", output::backup(name, contents));
+    output.set("backup", output::backup_json(name, contents));
     output.set("cluster", restored.cluster_id);
     output.set("accounts", restored.accounts);
     output.set("queued_messages", restored.entries);
@@ -85,25 +87,25 @@ pub(crate) async fn run(args: Args) -> Result<Exit, Failure> {
         "replay",
         replay.entries().iter().map(entry_json).collect::<Vec<_>>(),
     );
-    let open = replay
+    let unresolved = replay
         .entries()
         .iter()
         .filter(|it| it.verdict.needs_attention())
         .count();
-    if open > 0 {
+    if unresolved > 0 {
         eprintln!(
-            "warning: {open} lines were NOT or only PARTLY replayed; check them before clients connect"
+            "warning: {unresolved} lines were NOT or only PARTLY replayed; check them before clients connect"
         );
     }
     output.finish(Ok(()))
 }
 
 /// Never chooses between clusters: the newest backup may be that of a rehearsal.
-async fn select(repository: &Repository, selection: &Selection) -> Result<Name, Failure> {
+async fn select_backup(repository: &Repository, selection: &Selection) -> Result<Name, Failure> {
     let names = repository
         .select(selection.backup.as_deref(), selection.cluster.as_deref())
         .await;
-    match &names.map_err(failure)?[..] {
+    match &names.map_err(to_failure)?[..] {
         [name] => Ok(name.clone()),
         names => {
             let describe = |name: &Name| format!("{} (newest backup: {name})", name.cluster);
@@ -128,16 +130,16 @@ fn replay_report(entries: &[Entry]) -> Vec<String> {
     {
         if verdict.needs_attention() {
             let command = json!(line.command);
-            let what = [
+            let description = [
                 &line.time,
                 command.as_str().unwrap_or_default(),
                 &line.account,
                 &line.name,
             ];
-            let what = what.join(" ");
+            let description = description.join(" ");
             attention.push(format!(
                 "{file}, line {number} ({}): {}",
-                what.trim(),
+                description.trim(),
                 verdict.describe()
             ));
             continue;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-pub use requests::answer;
+pub use requests::handle_request;
 use ring::digest::{Context, SHA256};
 use roost_base::types::ShardId;
 
@@ -34,7 +34,7 @@ pub struct BlobId(u128);
 impl BlobId {
     /// Draws the id of a new file: a random number that cannot be guessed.
     #[must_use]
-    pub fn draw() -> Self {
+    pub fn generate() -> Self {
         Self(rand::random())
     }
 
@@ -54,16 +54,16 @@ impl std::fmt::Display for BlobId {
 
 /// What the directory has of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stored {
+pub struct BlobStat {
     /// Bytes of the content, from the beginning.
     pub bytes: u64,
     /// All of them are on the disk.
-    pub is_whole: bool,
+    pub is_complete: bool,
 }
 
 /// A file that [`Blobs::list`] has found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct BlobEntry {
     /// The shard of its owner.
     pub shard: ShardId,
     /// Its id.
@@ -114,9 +114,9 @@ impl Blobs {
         }
     }
 
-    fn path(&self, shard: ShardId, id: BlobId, ending: &str) -> PathBuf {
+    fn path(&self, shard: ShardId, id: BlobId, suffix: &str) -> PathBuf {
         let directory = self.directory.join(shard.0.to_string());
-        directory.join(format!("{id}{ending}"))
+        directory.join(format!("{id}{suffix}"))
     }
 
     /// Cuts off what unfinished uploads may have lost when the process ended. Call it once, before the first write.
@@ -124,10 +124,10 @@ impl Blobs {
     /// # Errors
     /// When a file cannot be read or changed.
     pub fn recover(&self) -> io::Result<()> {
-        for found in self.list()? {
+        for entry in self.list()? {
             match OpenOptions::new()
                 .write(true)
-                .open(self.path(found.shard, found.id, ".part"))
+                .open(self.path(entry.shard, entry.id, ".part"))
             {
                 Ok(part) => {
                     let bytes = part.metadata()?.len();
@@ -137,21 +137,21 @@ impl Blobs {
                 Err(error) => return Err(error),
             }
         }
-        self.count()
+        self.refresh_has_files()
     }
 
     /// What is stored of a file.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn look(&self, shard: ShardId, id: BlobId) -> io::Result<Stored> {
+    pub fn stat(&self, shard: ShardId, id: BlobId) -> io::Result<BlobStat> {
         let path = self.path(shard, id, "");
-        if let Some(whole) = existing(File::open(&path))? {
-            match content_bytes(&whole) {
+        if let Some(complete) = if_exists(File::open(&path))? {
+            match content_bytes(&complete) {
                 Ok(bytes) => {
-                    return Ok(Stored {
+                    return Ok(BlobStat {
                         bytes,
-                        is_whole: true,
+                        is_complete: true,
                     });
                 }
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -160,10 +160,10 @@ impl Blobs {
                 Err(error) => return Err(error),
             }
         }
-        let part = existing(fs::metadata(self.path(shard, id, ".part")))?;
-        Ok(Stored {
+        let part = if_exists(fs::metadata(self.path(shard, id, ".part")))?;
+        Ok(BlobStat {
             bytes: part.map_or(0, |part| part.len()),
-            is_whole: false,
+            is_complete: false,
         })
     }
 
@@ -174,8 +174,8 @@ impl Blobs {
     pub fn write(&self, shard: ShardId, id: BlobId, offset: u64, bytes: &[u8]) -> io::Result<u64> {
         let _claim = self.claim(shard, id)?;
         self.has_files.store(true, Ordering::Relaxed);
-        let before = self.look(shard, id)?;
-        if before.is_whole || offset > before.bytes {
+        let before = self.stat(shard, id)?;
+        if before.is_complete || offset > before.bytes {
             return Ok(before.bytes);
         }
         let path = self.path(shard, id, ".part");
@@ -191,7 +191,7 @@ impl Blobs {
         part.write_all_at(bytes, offset)?;
         let end = offset + bytes.len() as u64;
         if end / SYNC_BYTES > offset / SYNC_BYTES {
-            let _alone = self.syncing.lock();
+            let _guard = self.syncing.lock();
             part.sync_data()?;
         }
         Ok(end.max(before.bytes))
@@ -203,13 +203,13 @@ impl Blobs {
     /// `InvalidData` if bytes are missing. When the disk is full or fails.
     pub fn seal(&self, shard: ShardId, id: BlobId, size: u64) -> io::Result<Vec<u8>> {
         let _claim = self.claim(shard, id)?;
-        let (whole, part) = (self.path(shard, id, ""), self.path(shard, id, ".part"));
-        if self.look(shard, id)?.is_whole {
+        let (complete, part) = (self.path(shard, id, ""), self.path(shard, id, ".part"));
+        if self.stat(shard, id)?.is_complete {
             return self.digest(shard, id);
         }
         let file = OpenOptions::new().read(true).write(true).open(&part)?;
         if file.metadata()?.len() < size {
-            return Err(incomplete());
+            return Err(incomplete_error());
         }
         file.set_len(size)?;
         let (mut digest, mut checksums) = (Context::new(&SHA256), Vec::new());
@@ -222,14 +222,14 @@ impl Blobs {
         }
         checksums.extend(size.to_le_bytes());
         file.write_all_at(&checksums, size)?;
-        let alone = self.syncing.lock();
+        let guard = self.syncing.lock();
         file.sync_all()?;
-        fs::rename(&part, &whole)?;
-        if let Some(directory) = whole.parent() {
+        fs::rename(&part, &complete)?;
+        if let Some(directory) = complete.parent() {
             File::open(directory)?.sync_all()?;
         }
-        drop(alone);
-        remove(&self.path(shard, id, ".bad"))?;
+        drop(guard);
+        remove_if_exists(&self.path(shard, id, ".bad"))?;
         Ok(digest.finish().as_ref().to_vec())
     }
 
@@ -274,9 +274,9 @@ impl Blobs {
     ///
     /// # Errors
     /// When a directory cannot be read.
-    pub fn list(&self) -> io::Result<Vec<Found>> {
+    pub fn list(&self) -> io::Result<Vec<BlobEntry>> {
         let mut all = Vec::new();
-        let Some(shards) = existing(fs::read_dir(&self.directory))? else {
+        let Some(shards) = if_exists(fs::read_dir(&self.directory))? else {
             return Ok(all);
         };
         for directory in shards {
@@ -290,12 +290,12 @@ impl Blobs {
                 let name = file.file_name();
                 let id = name.to_str().and_then(|name| name.split('.').next());
                 // A file may be deleted meanwhile.
-                let changed = existing(file.metadata())?.map(|file| file.modified());
-                if let (Some(id), Some(changed)) = (id.and_then(BlobId::parse), changed) {
-                    all.push(Found {
+                let modified = if_exists(file.metadata())?.map(|file| file.modified());
+                if let (Some(id), Some(modified)) = (id.and_then(BlobId::parse), modified) {
+                    all.push(BlobEntry {
                         shard: ShardId(shard),
                         id,
-                        age: changed?.elapsed().unwrap_or_default(),
+                        age: modified?.elapsed().unwrap_or_default(),
                     });
                 }
             }
@@ -309,8 +309,8 @@ impl Blobs {
     /// When the disk fails.
     pub fn delete(&self, shard: ShardId, id: BlobId) -> io::Result<()> {
         let _claim = self.claim(shard, id)?;
-        for ending in ["", ".part", ".bad"] {
-            remove(&self.path(shard, id, ending))?;
+        for suffix in ["", ".part", ".bad"] {
+            remove_if_exists(&self.path(shard, id, suffix))?;
         }
         Ok(())
     }
@@ -319,7 +319,7 @@ impl Blobs {
     ///
     /// # Errors
     /// As [`Blobs::list`].
-    pub fn count(&self) -> io::Result<()> {
+    pub fn refresh_has_files(&self) -> io::Result<()> {
         let has_files = !self.list()?.is_empty();
         self.has_files.store(has_files, Ordering::Relaxed);
         Ok(())
@@ -335,35 +335,38 @@ impl Blobs {
 /// The size of a whole file's content, which is its last number. `InvalidData` if the file has another length than that means.
 fn content_bytes(file: &File) -> io::Result<u64> {
     let (mut size, length) = ([0; 8], file.metadata()?.len());
-    file.read_exact_at(&mut size, length.checked_sub(8).ok_or_else(incomplete)?)?;
+    file.read_exact_at(
+        &mut size,
+        length.checked_sub(8).ok_or_else(incomplete_error)?,
+    )?;
     let size = u64::from_le_bytes(size);
     let checksums = size.div_ceil(BLOCK_BYTES as u64).checked_mul(4);
-    let whole = checksums.and_then(|bytes| size.checked_add(bytes)?.checked_add(8));
-    if whole == Some(length) {
+    let expected_length = checksums.and_then(|bytes| size.checked_add(bytes)?.checked_add(8));
+    if expected_length == Some(length) {
         Ok(size)
     } else {
-        Err(incomplete())
+        Err(incomplete_error())
     }
 }
 
 fn block_bytes(size: u64, start: u64) -> usize {
-    usize::try_from(size - start).map_or(BLOCK_BYTES, |left| left.min(BLOCK_BYTES))
+    usize::try_from(size - start).map_or(BLOCK_BYTES, |remaining| remaining.min(BLOCK_BYTES))
 }
 
-fn incomplete() -> io::Error {
+fn incomplete_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "bytes are missing")
 }
 
-fn existing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Ok(found) => Ok(Some(found)),
+        Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-fn remove(path: &std::path::Path) -> io::Result<()> {
-    existing(fs::remove_file(path)).map(drop)
+fn remove_if_exists(path: &std::path::Path) -> io::Result<()> {
+    if_exists(fs::remove_file(path)).map(drop)
 }
 
 #[cfg(test)]
@@ -385,10 +388,10 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_becomes_a_file_with_checksums() {
+    fn upload_is_sealed_and_read_back() {
         let (_directory, blobs) = blobs();
-        let (id, content) = (BlobId::draw(), content(BLOCK_BYTES + 7));
-        assert_eq!(blobs.look(SHARD, id).unwrap(), Stored::default());
+        let (id, content) = (BlobId::generate(), content(BLOCK_BYTES + 7));
+        assert_eq!(blobs.stat(SHARD, id).unwrap(), BlobStat::default());
         assert_eq!(blobs.write(SHARD, id, 5, b"gap").unwrap(), 0);
         assert_eq!(blobs.write(SHARD, id, 0, &content[..100]).unwrap(), 100);
         let size = content.len() as u64;
@@ -402,16 +405,16 @@ mod tests {
         assert_eq!(blobs.read(SHARD, id, 0).unwrap(), content[..BLOCK_BYTES]);
         assert_eq!(blobs.read(SHARD, id, 1).unwrap(), content[BLOCK_BYTES..]);
         assert!(blobs.read(SHARD, id, 2).unwrap().is_empty());
-        let found = blobs.list().unwrap();
-        assert_eq!((found.len(), found[0].id), (1, id));
+        let entries = blobs.list().unwrap();
+        assert_eq!((entries.len(), entries[0].id), (1, id));
         blobs.delete(SHARD, id).unwrap();
         assert_eq!(blobs.list().unwrap(), []);
     }
 
     #[test]
-    fn a_damaged_copy_is_not_served() {
+    fn corrupt_copy_is_not_served() {
         let (_directory, blobs) = blobs();
-        let (id, content) = (BlobId::draw(), content(1000));
+        let (id, content) = (BlobId::generate(), content(1000));
         blobs.write(SHARD, id, 0, &content).unwrap();
         blobs.seal(SHARD, id, 1000).unwrap();
         let file = OpenOptions::new()
@@ -419,7 +422,7 @@ mod tests {
             .open(blobs.path(SHARD, id, ""));
         file.unwrap().write_all_at(b"!", 500).unwrap();
         assert!(blobs.read(SHARD, id, 0).is_err());
-        assert!(!blobs.look(SHARD, id).unwrap().is_whole);
+        assert!(!blobs.stat(SHARD, id).unwrap().is_complete);
         // A new copy takes its place.
         blobs.write(SHARD, id, 0, &content).unwrap();
         blobs.seal(SHARD, id, 1000).unwrap();
@@ -429,18 +432,18 @@ mod tests {
 
     /// What was written since the last sync may be lost with the power, and must not count as stored.
     #[test]
-    fn an_unfinished_upload_continues_at_its_last_sync() {
+    fn partial_upload_resumes_from_last_sync() {
         let (_directory, blobs) = blobs();
-        let id = BlobId::draw();
+        let id = BlobId::generate();
         let bytes = SYNC_BYTES as usize + 9;
         blobs.write(SHARD, id, 0, &content(bytes)).unwrap();
         blobs.recover().unwrap();
-        assert_eq!(blobs.look(SHARD, id).unwrap().bytes, SYNC_BYTES);
+        assert_eq!(blobs.stat(SHARD, id).unwrap().bytes, SYNC_BYTES);
     }
 
     #[test]
-    fn an_id_is_no_path() {
-        let id = BlobId::draw();
+    fn rejects_paths_and_malformed_ids() {
+        let id = BlobId::generate();
         assert_eq!(BlobId::parse(&id.to_string()), Some(id));
         for text in [
             "",

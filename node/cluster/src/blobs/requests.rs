@@ -11,32 +11,35 @@ use tokio::sync::Semaphore;
 use super::{BlobId, Blobs};
 
 /// Changes of files at the same time. They wait for the disk in threads that reads need, too.
-const CHANGES_MAX: usize = 64;
-static CHANGES: Semaphore = Semaphore::const_new(CHANGES_MAX);
+const CONCURRENT_WRITES_MAX: usize = 64;
+static WRITE_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_WRITES_MAX);
 
 /// Answers a request about one file. The answer is empty if this node does not have the file, because another node may have it.
 ///
 /// # Errors
 /// I/O errors, and requests that are damaged or malformed.
-pub async fn answer(blobs: &Arc<Blobs>, request: MediaRequest) -> io::Result<MediaResponse> {
-    let turn = match request.step {
-        Some(Step::Write(_) | Step::Seal(_)) => CHANGES.acquire().await.ok(),
+pub async fn handle_request(
+    blobs: &Arc<Blobs>,
+    request: MediaRequest,
+) -> io::Result<MediaResponse> {
+    let permit = match request.step {
+        Some(Step::Write(_) | Step::Seal(_)) => WRITE_PERMITS.acquire().await.ok(),
         _ => None,
     };
     let blobs = Arc::clone(blobs);
     let work = move || {
         // The thread continues after its caller has given up, and needs the permit until it ends.
-        let _turn = turn;
+        let _permit = permit;
         perform(&blobs, request)
     };
     match tokio::task::spawn_blocking(work).await? {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(MediaResponse::default()),
-        done => done,
+        result => result,
     }
 }
 
 fn perform(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
-    let invalid = |why| io::Error::new(io::ErrorKind::InvalidInput, why);
+    let invalid = |reason| io::Error::new(io::ErrorKind::InvalidInput, reason);
     let id = BlobId::parse(&request.id).ok_or_else(|| invalid("not the id of a file"))?;
     let shard = ShardId(request.shard);
     match request.step.ok_or_else(|| invalid("an unknown step"))? {
@@ -63,10 +66,10 @@ fn perform(blobs: &Blobs, request: MediaRequest) -> io::Result<MediaResponse> {
             Ok(MediaResponse::default())
         }
         Step::Stat(_) => {
-            let stored = blobs.look(shard, id)?;
+            let stat = blobs.stat(shard, id)?;
             Ok(MediaResponse {
-                stored: stored.bytes,
-                is_complete: stored.is_whole,
+                stored: stat.bytes,
+                is_complete: stat.is_complete,
                 ..MediaResponse::default()
             })
         }

@@ -11,15 +11,15 @@ use tokio::time::Instant;
 #[derive(Default)]
 pub struct Health {
     disk_low: AtomicBool,
-    files_low: AtomicBool,
+    file_space_low: AtomicBool,
     sessions: AtomicU64,
     /// When a task of the node last ran.
-    ran: Mutex<Option<Instant>>,
+    last_progress: Mutex<Option<Instant>>,
     phase: Mutex<Phase>,
     /// Notified when the phase changes.
     changed: Notify,
     /// Warnings by subject. The component that watches the subject sets and clears the warning.
-    noted: Mutex<BTreeMap<&'static str, String>>,
+    warnings_by_subject: Mutex<BTreeMap<&'static str, String>>,
     /// Progress of the node's rebuild, during a rebuild.
     rebuild: Mutex<Option<String>>,
 }
@@ -38,14 +38,14 @@ impl Default for Phase {
 
 impl Health {
     /// Notes that the node's tasks run. Call it more often than every [`SYNC_STUCK`](roost_base::failure_detector::SYNC_STUCK).
-    pub fn runs(&self) {
-        *self.ran.lock() = Some(Instant::now());
+    pub fn record_progress(&self) {
+        *self.last_progress.lock() = Some(Instant::now());
     }
 
     /// When the node's tasks last ran. `None` if that was never noted.
     #[must_use]
-    pub fn last_ran(&self) -> Option<Instant> {
-        *self.ran.lock()
+    pub fn last_progress(&self) -> Option<Instant> {
+        *self.last_progress.lock()
     }
 
     /// Whether the disk is below its reserve.
@@ -61,13 +61,13 @@ impl Health {
 
     /// Whether the disk has no room for files of users. They must leave room for messages.
     #[must_use]
-    pub fn files_low(&self) -> bool {
-        self.files_low.load(Ordering::Relaxed)
+    pub fn file_space_low(&self) -> bool {
+        self.file_space_low.load(Ordering::Relaxed)
     }
 
     /// Sets whether the disk has no room for files of users.
-    pub fn set_files_low(&self, low: bool) {
-        self.files_low.store(low, Ordering::Relaxed);
+    pub fn set_file_space_low(&self, low: bool) {
+        self.file_space_low.store(low, Ordering::Relaxed);
     }
 
     /// The sessions of clients on this node, about a second ago.
@@ -77,41 +77,41 @@ impl Health {
     }
 
     /// Sets the number of sessions.
-    pub fn has_sessions(&self, count: u64) {
+    pub fn set_sessions(&self, count: u64) {
         self.sessions.store(count, Ordering::Relaxed);
     }
 
     /// Sets the warning about a subject, or clears it.
-    pub fn note(&self, subject: &'static str, warning: Option<String>) {
-        let mut noted = self.noted.lock();
+    pub fn set_warning(&self, subject: &'static str, warning: Option<String>) {
+        let mut by_subject = self.warnings_by_subject.lock();
         match warning {
-            Some(warning) => drop(noted.insert(subject, warning)),
-            None => drop(noted.remove(subject)),
+            Some(warning) => drop(by_subject.insert(subject, warning)),
+            None => drop(by_subject.remove(subject)),
         }
     }
 
     /// Sets the progress of a rebuild. Until its replicas are replaced, the node is not ready, so that no other node is
     /// stopped meanwhile.
-    pub fn rebuilds(&self, progress: Option<String>) {
+    pub fn set_rebuild_progress(&self, progress: Option<String>) {
         *self.rebuild.lock() = progress;
     }
 
     /// Sets what a node waits for that has not joined its cluster.
-    pub fn waits_for(&self, what: String) {
-        self.enter(Phase::Waiting(what));
+    pub fn set_waiting(&self, reason: String) {
+        self.set_phase(Phase::Waiting(reason));
     }
 
     /// The node belongs to its cluster. It is ready as soon as its replicas are.
-    pub fn joined(&self) {
-        self.enter(Phase::Joined);
+    pub fn set_joined(&self) {
+        self.set_phase(Phase::Joined);
     }
 
     /// The node drains and is no longer ready.
-    pub fn stopping(&self) {
-        self.enter(Phase::Stopping);
+    pub fn set_stopping(&self) {
+        self.set_phase(Phase::Stopping);
     }
 
-    fn enter(&self, phase: Phase) {
+    fn set_phase(&self, phase: Phase) {
         *self.phase.lock() = phase;
         self.changed.notify_one();
     }
@@ -133,7 +133,7 @@ impl Health {
     /// What the node waits for, as a text for the operator.
     pub fn readiness(&self) -> Result<(), String> {
         match &*self.phase.lock() {
-            Phase::Waiting(what) => Err(what.clone()),
+            Phase::Waiting(reason) => Err(reason.clone()),
             Phase::Stopping => Err("the node is stopping".to_owned()),
             Phase::Joined => self.rebuild.lock().clone().map_or(Ok(()), Err),
         }
@@ -144,8 +144,8 @@ impl Health {
     pub fn warnings(&self) -> Vec<String> {
         let disk = "the disk is below its reserve of bytes or inodes: new messages are rejected";
         let disk = self.disk_low().then(|| disk.to_owned());
-        let (noted, rebuild) = (self.noted.lock(), self.rebuild.lock());
-        let warnings = disk.iter().chain(noted.values()).chain(&*rebuild);
+        let (by_subject, rebuild) = (self.warnings_by_subject.lock(), self.rebuild.lock());
+        let warnings = disk.iter().chain(by_subject.values()).chain(&*rebuild);
         warnings.cloned().collect()
     }
 }

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use health::Health;
-pub use join_requests::Newcomers;
+pub use join_requests::JoinRequests;
 pub use placement::Placement;
 use roost_base::config::Config;
-use roost_base::failure_detector::SYNC_STUCK;
+use roost_base::failure_detector::SYNC_STUCK_TIMEOUT;
 use roost_base::metrics::Exposition;
 use roost_base::types::NodeId;
 use roost_base::{failpoints, versions};
@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::blobs::Blobs;
-use crate::peer::StoreAges;
+use crate::peer::SyncCounts;
 use crate::syncer::Syncer;
 
 /// Returns the time of this node's wall clock, milliseconds since the Unix epoch. Tests pass a clock that they control.
@@ -49,7 +49,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// What all parts of one node share.
 pub struct NodeContext {
     /// This node.
-    pub me: NodeId,
+    pub node_id: NodeId,
     /// This node's record for the meta shard: its name, its addresses, the versions that it understands.
     pub record: NodeRecord,
     /// The settings with which the node has started.
@@ -65,13 +65,13 @@ pub struct NodeContext {
     /// The files that users send.
     pub blobs: Arc<Blobs>,
     /// The sync counts of all nodes' stores.
-    pub ages: Arc<StoreAges>,
+    pub sync_counts: Arc<SyncCounts>,
     /// The wall clock.
-    pub wall: WallClock,
+    pub wall_clock: WallClock,
     /// The health that this node reports.
     pub health: Health,
     /// The nodes that ask this one to join the cluster.
-    pub newcomers: Newcomers,
+    pub join_requests: JoinRequests,
     /// The metrics of this process. `None` in tests, which may run several nodes in one process.
     pub metrics: Option<Exposition>,
     /// Where shards live, by the newest state of the cluster that this node knows. Empty until the node has joined.
@@ -96,7 +96,7 @@ impl NodeContext {
     }
 
     /// Calls `apply` with the settings now, and whenever they have changed.
-    pub fn follow_settings(&self, apply: impl Fn(&Config) + Send + 'static) {
+    pub fn watch_settings(&self, apply: impl Fn(&Config) + Send + 'static) {
         let mut reloaded = self.reloaded.subscribe();
         self.spawn(async move {
             loop {
@@ -115,12 +115,12 @@ impl NodeContext {
     /// The reason, for the operator.
     pub fn check_level(&self, active: u32) -> Result<(), String> {
         let (min, max) = (self.record.feature_level_min, self.record.feature_level);
-        versions::check_active(active, min, max)
+        versions::check_active_level(active, min, max)
     }
 
     /// Takes over a state of the cluster if it is newer than the known one, and stores it for the next start. Returns the
     /// placement in this state; `None` if it is invalid, or too new for this program. In that case the node ends.
-    pub fn learn(&self, cluster: &ClusterState) -> Option<Arc<Placement>> {
+    pub fn update_placement(&self, cluster: &ClusterState) -> Option<Arc<Placement>> {
         // Such a state is not stored, because this program has dropped the fields that it does not know.
         if cluster.active_level > self.record.feature_level
             && let Err(reason) = self.check_level(cluster.active_level)
@@ -129,16 +129,16 @@ impl NodeContext {
             self.store_failed.cancel();
             return None;
         }
-        let told = Placement::from_state(cluster);
-        let told =
-            told.inspect_err(|error| tracing::error!(%error, "the cluster's placement is invalid"));
-        let told = Arc::new(told.ok()?);
-        let replaced = self.placements.send_if_modified(|known| {
-            let rises = told.epoch > known.epoch;
-            if rises {
-                *known = Arc::clone(&told);
+        let received = Placement::from_state(cluster);
+        let received = received
+            .inspect_err(|error| tracing::error!(%error, "the cluster's placement is invalid"));
+        let received = Arc::new(received.ok()?);
+        let replaced = self.placements.send_if_modified(|current| {
+            let is_newer = received.epoch > current.epoch;
+            if is_newer {
+                *current = Arc::clone(&received);
             }
-            rises
+            is_newer
         });
         if replaced {
             let mut batch = Batch::default();
@@ -148,7 +148,7 @@ impl NodeContext {
                 tracing::warn!(%error, "cannot store the cluster's placement");
             }
         }
-        Some(told)
+        Some(received)
     }
 
     /// Checks that the process makes progress.
@@ -156,16 +156,16 @@ impl NodeContext {
     /// # Errors
     /// What is stuck, as a text for the operator.
     pub fn liveness(&self) -> Result<(), String> {
-        for (what, since) in [
+        for (description, since) in [
             (
                 "a sync has been outstanding",
                 self.syncer.outstanding_since(),
             ),
-            ("all threads have waited", self.health.last_ran()),
+            ("all threads have waited", self.health.last_progress()),
         ] {
-            let waits = since.map(|since| since.elapsed()).unwrap_or_default();
-            if waits > SYNC_STUCK {
-                return Err(format!("{what} for {} s", waits.as_secs()));
+            let elapsed = since.map(|since| since.elapsed()).unwrap_or_default();
+            if elapsed > SYNC_STUCK_TIMEOUT {
+                return Err(format!("{description} for {} s", elapsed.as_secs()));
             }
         }
         Ok(())
@@ -174,7 +174,7 @@ impl NodeContext {
     /// Warnings for the operator. Each begins with the node's name.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let unencrypted = self.config.unencrypted_clients();
+        let unencrypted = self.config.plaintext_listener();
         let unencrypted = unencrypted.map(|address| {
             format!("listen.client is {address}, without encryption (tls.certificate)")
         });

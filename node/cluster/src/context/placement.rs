@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::auth::{AdminToken, ClusterSecret};
-use roost_base::types::{Invalid, NodeId, ReplicaId, ShardId};
+use roost_base::types::{InvalidId, NodeId, ReplicaId, ShardId};
 use roost_proto::storage::{ClusterState, Move, NodeRecord, NodeState, Recovery};
 use roost_proto::v1::RestoreInfo;
 
@@ -19,7 +19,7 @@ pub struct Placement {
     /// Number of user shards.
     pub shards: u32,
     /// The copies that each shard should have, once there are enough nodes.
-    pub copies: u32,
+    pub replication_factor: u32,
     /// SHA-256 of the admin token.
     pub admin_token_hash: Vec<u8>,
     /// The admin token, once it was changed.
@@ -37,12 +37,12 @@ pub struct Placement {
     /// When the newest complete backup was made, milliseconds since the Unix epoch; 0 if there is none.
     pub backup_ms: u64,
     /// The newest restorations from a backup, the oldest first.
-    pub restorations: Vec<RestoreInfo>,
+    pub restores: Vec<RestoreInfo>,
     replicas: BTreeMap<ShardId, Vec<(ReplicaId, NodeId)>>,
     /// Shards whose replicas may have moved since this state was written.
     outdated: BTreeSet<ShardId>,
     nodes: BTreeMap<NodeId, NodeRecord>,
-    standings: BTreeMap<NodeId, NodeState>,
+    node_states: BTreeMap<NodeId, NodeState>,
     retired: BTreeSet<NodeId>,
     moves: Vec<Move>,
 }
@@ -52,30 +52,30 @@ impl Placement {
     ///
     /// # Errors
     /// [`Invalid::Node`]: the row holds an invalid node id, so another program wrote it.
-    pub fn from_state(state: &ClusterState) -> Result<Self, Invalid> {
+    pub fn from_state(state: &ClusterState) -> Result<Self, InvalidId> {
         let outdated = state.placement.iter().filter(|shard| shard.is_outdated);
         let mut replicas = BTreeMap::new();
         for shard in &state.placement {
-            let of_shard = shard
+            let shard_replicas = shard
                 .replicas
                 .iter()
                 .map(|replica| Ok((ReplicaId(replica.replica), NodeId::parse(&replica.node)?)))
-                .collect::<Result<Vec<_>, Invalid>>()?;
-            replicas.insert(ShardId(shard.shard), of_shard);
+                .collect::<Result<Vec<_>, InvalidId>>()?;
+            replicas.insert(ShardId(shard.shard), shard_replicas);
         }
-        let (mut nodes, mut standings) = (BTreeMap::new(), BTreeMap::new());
+        let (mut nodes, mut node_states) = (BTreeMap::new(), BTreeMap::new());
         for member in &state.nodes {
             let record = member.record.clone().unwrap_or_default();
             let id = NodeId::parse(&record.id)?;
             nodes.insert(id, record);
-            standings.insert(id, member.state());
+            node_states.insert(id, member.state());
         }
         let retired = state.retired.iter().map(|id| NodeId::parse(id));
         Ok(Self {
             epoch: state.epoch,
             cluster_id: state.cluster_id.clone(),
             shards: state.shards,
-            copies: state.replication_factor,
+            replication_factor: state.replication_factor,
             admin_token_hash: state.admin_token_hash.to_vec(),
             secret: ClusterSecret::new(&state.secret),
             moves_paused: state.moves_paused,
@@ -84,12 +84,12 @@ impl Placement {
             active_level: state.active_level,
             upgraded_ms: state.upgraded_ms,
             backup_ms: state.backup_ms,
-            restorations: state.restores.clone(),
+            restores: state.restores.clone(),
             replicas,
             outdated: outdated.map(|shard| ShardId(shard.shard)).collect(),
             nodes,
-            standings,
-            retired: retired.collect::<Result<_, Invalid>>()?,
+            node_states,
+            retired: retired.collect::<Result<_, InvalidId>>()?,
             moves: state.moves.clone(),
         })
     }
@@ -107,21 +107,21 @@ impl Placement {
     }
 
     /// The newest feature level of each node that is not lost.
-    pub fn levels(&self) -> impl Iterator<Item = u32> + '_ {
+    pub fn feature_levels(&self) -> impl Iterator<Item = u32> + '_ {
         let live = self.nodes.iter().filter(|(id, _)| !self.has_left(**id));
         live.map(|(_, node)| node.feature_level)
     }
 
     /// What a node is used for. `None` if it does not belong to the cluster.
     #[must_use]
-    pub fn standing(&self, node: NodeId) -> Option<NodeState> {
-        self.standings.get(&node).copied()
+    pub fn node_state(&self, node: NodeId) -> Option<NodeState> {
+        self.node_states.get(&node).copied()
     }
 
     /// Whether a node once belonged to the cluster and was removed, or its disk counts as lost. It is never admitted again.
     #[must_use]
     pub fn has_left(&self, node: NodeId) -> bool {
-        self.retired.contains(&node) || self.standing(node) == Some(NodeState::Lost)
+        self.retired.contains(&node) || self.node_state(node) == Some(NodeState::Lost)
     }
 
     /// The moves under way, at most one for each shard.
@@ -133,37 +133,46 @@ impl Placement {
     /// The move of a shard, if there is one.
     #[must_use]
     pub fn move_of(&self, shard: ShardId) -> Option<&Move> {
-        self.moves.iter().find(|known| known.shard == shard.0)
+        self.moves
+            .iter()
+            .find(|pending_move| pending_move.shard == shard.0)
     }
 
     /// Whether the cluster has, or may have, a use for this replica: the shard is placed on it, or moves to it.
     #[must_use]
-    pub fn needs(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.used(shard).any(|id| id == replica) || self.must_record(shard, replica)
+    pub fn needs_replica(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.assigned_replicas(shard).any(|id| id == replica)
+            || self.must_report_replicas(shard, replica)
     }
 
     /// Whether the shard's leader must tell the meta shard which replicas the shard has: because the meta shard was recovered, or
     /// because this replica continues the shard in place of one that the cluster uses.
     #[must_use]
-    pub fn must_record(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.outdated.contains(&shard) || self.used(shard).any(|id| replica.succeeds(id))
+    pub fn must_report_replicas(&self, shard: ShardId, replica: ReplicaId) -> bool {
+        self.outdated.contains(&shard)
+            || self
+                .assigned_replicas(shard)
+                .any(|id| replica.is_successor_of(id))
     }
 
     /// The replicas on which the shard is placed, and the one to which it moves.
-    fn used(&self, shard: ShardId) -> impl Iterator<Item = ReplicaId> {
-        let moves = self.move_of(shard).map(|known| ReplicaId(known.to));
+    fn assigned_replicas(&self, shard: ShardId) -> impl Iterator<Item = ReplicaId> {
+        let target = self
+            .move_of(shard)
+            .map(|pending_move| ReplicaId(pending_move.to));
         let placed = self.replicas(shard).iter().map(|(id, _)| *id);
-        placed.chain(moves)
+        placed.chain(target)
     }
 
     /// Whether a replica is on its way to another node. Until it has arrived, the shard has all its copies without it.
     #[must_use]
     pub fn is_arriving(&self, shard: ShardId, replica: ReplicaId) -> bool {
-        self.move_of(shard).is_some_and(|known| {
+        self.move_of(shard).is_some_and(|pending_move| {
             let mut placed = self.replicas(shard).iter();
-            let on_same_node =
-                placed.any(|(id, node)| id.0 == known.from && node.to_string() == known.node);
-            known.to == replica.0 && !on_same_node
+            let on_same_node = placed.any(|(id, node)| {
+                id.0 == pending_move.from && node.to_string() == pending_move.node
+            });
+            pending_move.to == replica.0 && !on_same_node
         })
     }
 
@@ -187,17 +196,17 @@ mod tests {
     use crate::testing::{SHARD, node};
 
     #[test]
-    fn an_outdated_shard_keeps_unknown_replicas() {
+    fn outdated_shard_keeps_unknown_replicas() {
         let nodes = vec![NodeRecord {
             id: node(1).to_string(),
             ..NodeRecord::default()
         }];
         let plan = placement::plan("test".to_owned(), nodes, 1, 1, bytes::Bytes::new());
-        let mut state = placement::founded(&plan.expect("a plan"));
+        let mut state = placement::initial_state(&plan.expect("a plan"));
         for is_outdated in [false, true] {
             state.placement[0].is_outdated = is_outdated;
             let placement = Placement::from_state(&state).expect("a valid state");
-            assert_eq!(placement.needs(SHARD, ReplicaId(99)), is_outdated);
+            assert_eq!(placement.needs_replica(SHARD, ReplicaId(99)), is_outdated);
         }
     }
 }

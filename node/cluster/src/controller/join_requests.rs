@@ -7,93 +7,106 @@ use roost_base::types::{NodeId, ShardId};
 use roost_proto::storage::{JoinNode, NodeRecord, NodeState, SetNodeState, command, outcome};
 use roost_proto::v1;
 
-use super::loss_analysis::{Loss, losses};
+use super::loss_analysis::{Loss, analyze_loss};
 use super::{Controller, TICK};
 use crate::router::{Router, client_errors};
 
 impl Controller {
     /// Asks the meta shard to admit the nodes that have introduced themselves here. All at once, because one of them may have to
     /// wait for a shard that does not answer.
-    pub(super) async fn admit_newcomers(&self) {
-        let waiting = self.context.newcomers.waiting();
-        join_all(waiting.iter().map(|record| self.answer(record))).await;
+    pub(super) async fn handle_join_requests(&self) {
+        let pending = self.context.join_requests.pending();
+        join_all(
+            pending
+                .iter()
+                .map(|record| self.handle_join_request(record)),
+        )
+        .await;
     }
 
-    async fn answer(&self, record: &NodeRecord) {
+    async fn handle_join_request(&self, record: &NodeRecord) {
         let Ok(id) = NodeId::parse(&record.id) else {
             return;
         };
         let rejection = self.admit(id, record).await.err();
         if rejection.is_none() {
             tracing::info!(node = %id, name = record.name, address = record.peer_address, "a new node joins the cluster");
-            self.refresh().await;
+            self.refresh_placement().await;
         }
-        self.context.newcomers.answer(id, rejection);
+        self.context.join_requests.record_result(id, rejection);
     }
 
     async fn admit(&self, id: NodeId, record: &NodeRecord) -> Result<(), String> {
-        if let Some((former, name)) = self.former(record) {
-            self.give_up(former, &name, id).await?;
+        if let Some((predecessor, name)) = self.find_predecessor(record) {
+            self.mark_lost(predecessor, &name, id).await?;
         }
         let join = JoinNode {
             node: Some(record.clone()),
         };
-        let joined = change(&self.router, command::Command::JoinNode(join), TICK).await;
-        joined.map_err(|error| error.message)
+        let result = propose_change(&self.router, command::Command::JoinNode(join), TICK).await;
+        result.map_err(|error| error.message)
     }
 
     /// The node that had this name and this address before, with another disk.
-    fn former(&self, record: &NodeRecord) -> Option<(NodeId, String)> {
+    fn find_predecessor(&self, record: &NodeRecord) -> Option<(NodeId, String)> {
         let placement = self.router.placement();
         let mut nodes = placement.nodes().iter();
-        let (id, known) = nodes.find(|(id, known)| {
-            let is_there = placement.standing(**id) != Some(NodeState::Lost);
+        let (id, existing) = nodes.find(|(id, existing)| {
+            let is_present = placement.node_state(**id) != Some(NodeState::Lost);
             let is_same =
-                (&known.name, &known.peer_address) == (&record.name, &record.peer_address);
-            is_there && is_same && known.id != record.id
+                (&existing.name, &existing.peer_address) == (&record.name, &record.peer_address);
+            is_present && is_same && existing.id != record.id
         })?;
-        Some((*id, known.name.clone()))
+        Some((*id, existing.name.clone()))
     }
 
     /// Records that a node's disk is lost, if the node has been silent for long enough and no shard needs the disk. It may be
     /// intact, and only not be mounted.
-    async fn give_up(&self, former: NodeId, name: &str, newcomer: NodeId) -> Result<(), String> {
-        let known = format!("the cluster knows node {name} at this address with another disk");
-        let limit = Duration::from_millis(self.context.config.cluster.replace_after_ms);
-        let silence = if former == self.context.me {
+    async fn mark_lost(
+        &self,
+        predecessor: NodeId,
+        name: &str,
+        new_node: NodeId,
+    ) -> Result<(), String> {
+        let conflict = format!("the cluster knows node {name} at this address with another disk");
+        let replace_after = Duration::from_millis(self.context.config.cluster.replace_after_ms);
+        let silence = if predecessor == self.context.node_id {
             // This node's name and address were given to another one by mistake.
             Duration::ZERO
         } else {
-            self.router.replicas.vitals.silence(former)
+            self.router.replicas.peer_health.silence(predecessor)
         };
-        if let Some(left) = limit.checked_sub(silence).filter(|left| !left.is_zero()) {
+        if let Some(remaining) = replace_after
+            .checked_sub(silence)
+            .filter(|remaining| !remaining.is_zero())
+        {
             return Err(format!(
-                "{known}. If that disk is lost, this node takes its place in {} s, or at once after `roost node remove {name} --lost`",
-                left.as_secs() + 1
+                "{conflict}. If that disk is lost, this node takes its place in {} s, or at once after `roost node remove {name} --lost`",
+                remaining.as_secs() + 1
             ));
         }
-        let losses = losses(&self.router, former, TICK).await;
-        if losses.iter().any(|(_, loss)| *loss == Loss::NothingYet) {
-            return Err(format!("{known}, which other nodes still reach"));
+        let losses = analyze_loss(&self.router, predecessor, TICK).await;
+        if losses.iter().any(|(_, loss)| *loss == Loss::StillReachable) {
+            return Err(format!("{conflict}, which other nodes still reach"));
         }
         if let Some((shard, loss)) = losses.iter().find(|(_, loss)| *loss != Loss::Nothing) {
             return Err(format!(
-                "{known}, and still needs that disk: without it, shard {shard} {loss}. Is its volume mounted, and do the other \
+                "{conflict}, and still needs that disk: without it, shard {shard} {loss}. Is its volume mounted, and do the other \
                  nodes run?"
             ));
         }
         // The newcomer has the former node's address. So while the newcomer asks, the former node has not started again.
-        if !self.context.newcomers.asks_again(newcomer).await {
-            return Err(format!("{known}, which may be back"));
+        if !self.context.join_requests.wait_for_retry(new_node).await {
+            return Err(format!("{conflict}, which may be back"));
         }
         let lost = SetNodeState {
-            node: former.to_string(),
+            node: predecessor.to_string(),
             state: NodeState::Lost.into(),
             accepts_loss: false,
         };
-        let given_up = change(&self.router, command::Command::SetNodeState(lost), TICK).await;
-        given_up.map_err(|error| error.message)?;
-        tracing::warn!(node = %former, name, "a new disk takes the place of a silent node's, which counts as lost");
+        let result = propose_change(&self.router, command::Command::SetNodeState(lost), TICK).await;
+        result.map_err(|error| error.message)?;
+        tracing::warn!(node = %predecessor, name, "a new disk takes the place of a silent node's, which counts as lost");
         Ok(())
     }
 }
@@ -102,12 +115,12 @@ impl Controller {
 ///
 /// # Errors
 /// The meta shard's rejection, or that it does not answer.
-pub async fn change(
+pub async fn propose_change(
     router: &Router,
     command: command::Command,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<(), v1::Error> {
-    let response = router.propose(ShardId::META, command, within).await;
+    let response = router.propose(ShardId::META, command, timeout).await;
     let response = response.map_err(|error| client_errors::from_router(&error))?;
     match response.outcome {
         Some(outcome::Outcome::Rejected(error)) => Err(error),

@@ -19,7 +19,7 @@ pub enum Loss {
     /// Nothing.
     Nothing,
     /// Nothing, but another node still hears the node.
-    NothingYet,
+    StillReachable,
     /// It is not known what the other replicas have, because too few of them answer now.
     Unknown,
     /// The shard would have no majority, because other disks are lost, too, or the node has the only replica that votes.
@@ -29,7 +29,7 @@ pub enum Loss {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Nothing | Self::NothingYet => {
+            Self::Nothing | Self::StillReachable => {
                 "loses nothing, because most of its replicas are on other nodes and have every message"
             }
             Self::Unknown => {
@@ -43,42 +43,53 @@ impl fmt::Display for Loss {
 }
 
 /// What each shard with a replica on this node would lose. Every leader may take `within` to answer.
-pub async fn losses(router: &Router, node: NodeId, within: Duration) -> Vec<(ShardId, Loss)> {
+pub async fn analyze_loss(
+    router: &Router,
+    node: NodeId,
+    timeout: Duration,
+) -> Vec<(ShardId, Loss)> {
     let placement = router.placement();
     let shards = placement.all_shards().filter(|shard| {
-        let mut placed = placement.replicas(*shard).iter();
-        let order = placement.move_of(*shard);
-        placed.any(|(_, at)| *at == node) || order.is_some_and(|to| to.node == node.to_string())
+        let mut assigned = placement.replicas(*shard).iter();
+        let replica_move = placement.move_of(*shard);
+        assigned.any(|(_, host)| *host == node)
+            || replica_move.is_some_and(|to| to.node == node.to_string())
     });
     let losses = shards.map(async |shard| {
-        let rest = majority_without(router, shard, node, within).await;
-        (shard, loss(&placement, shard, node, rest))
+        let majority = query_majority_without(router, shard, node, timeout).await;
+        (shard, classify_loss(&placement, shard, node, majority))
     });
     join_all(losses).await
 }
 
 /// What the shard's leader says. `None` without an answer.
-async fn majority_without(
+async fn query_majority_without(
     router: &Router,
     shard: ShardId,
     node: NodeId,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<Majority> {
-    let ask = shard_request::Request::ReadMajority(ReadMajority {
+    let request = shard_request::Request::ReadMajority(ReadMajority {
         without: node.to_string(),
     });
-    match router.request(shard, ask, within).await {
+    match router.request(shard, request, timeout).await {
         Ok(shard_response::Response::Majority(majority)) => Some(majority),
         _ => None,
     }
 }
 
-fn loss(placement: &Placement, shard: ShardId, node: NodeId, rest: Option<Majority>) -> Loss {
-    let is_lost =
-        |(_, at): &(_, NodeId)| *at == node || placement.standing(*at) == Some(NodeState::Lost);
-    match rest {
-        Some(rest) if rest.remains && rest.node_responds => Loss::NothingYet,
-        Some(rest) if rest.remains => Loss::Nothing,
+fn classify_loss(
+    placement: &Placement,
+    shard: ShardId,
+    node: NodeId,
+    majority: Option<Majority>,
+) -> Loss {
+    let is_lost = |(_, host): &(_, NodeId)| {
+        *host == node || placement.node_state(*host) == Some(NodeState::Lost)
+    };
+    match majority {
+        Some(majority) if majority.remains && majority.node_responds => Loss::StillReachable,
+        Some(majority) if majority.remains => Loss::Nothing,
         _ if placement::keeps_majority(placement.replicas(shard), is_lost) => Loss::Unknown,
         _ => Loss::Majority,
     }

@@ -4,15 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use roost_base::failure_detector::{AWAY_AFTER, REPORT_AGE_MAX};
+use roost_base::failure_detector::{NODE_DOWN_TIMEOUT, REPORT_AGE_MAX};
 use roost_base::metrics;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{ClockRequest, Request, request, response};
 use roost_proto::storage::{self, CancelMove, PreferLeader, RetireNode, StartMove, command};
 use roost_state::placement::planner;
-use roost_state::placement::planner::{Contact, Move, Node, Reason, Shard, Situation, Standing};
+use roost_state::placement::planner::{
+    AdminState, Liveness, Move, Node, PlannerInput, Reason, Shard,
+};
 
-use super::join_requests::change;
+use super::join_requests::propose_change;
 use super::{Controller, TICK};
 use crate::context::Placement;
 use crate::peer::Lane;
@@ -21,85 +23,92 @@ use crate::router::Router;
 /// Moves that lead to a node at a time, and that lead away from it. Each copies a shard.
 const MOVES_PER_NODE: usize = 2;
 /// Maximum changes of preferred leaders in one round. Each leads to a hand-over.
-const LEADERS_MAX: usize = 4;
+const LEADER_CHANGES_MAX: usize = 4;
 
 /// The cluster as the planner sees it.
-pub struct Survey {
+pub struct ClusterView {
     nodes: Vec<Node>,
     shards: Vec<Shard>,
-    under_way: Vec<Move>,
+    in_progress: Vec<Move>,
     copies: usize,
 }
 
-impl Survey {
+impl ClusterView {
     /// By what this node knows of the cluster and of the other nodes.
     #[must_use]
     pub fn new(router: &Router) -> Self {
-        let (context, vitals) = (&router.context, &router.replicas.vitals);
-        let mut survey = Self::of(&router.placement(), |node| {
-            if node == context.me {
+        let (context, vitals) = (&router.context, &router.replicas.peer_health);
+        let mut view = Self::from_placement(&router.placement(), |node| {
+            if node == context.node_id {
                 !context.health.disk_low() && !context.health.is_stopping()
             } else {
-                vitals.may_lead(node)
+                vitals.can_lead(node)
             }
         });
-        for node in &mut survey.nodes {
-            node.contact = match vitals.silence(node.id) {
-                silence if silence >= AWAY_AFTER => Contact::Away,
-                silence if silence >= REPORT_AGE_MAX => Contact::Silent,
-                _ => Contact::Answers,
+        for node in &mut view.nodes {
+            node.liveness = match vitals.silence(node.id) {
+                silence if silence >= NODE_DOWN_TIMEOUT => Liveness::Down,
+                silence if silence >= REPORT_AGE_MAX => Liveness::Suspect,
+                _ => Liveness::Alive,
             };
         }
-        survey
+        view
     }
 
     /// By this placement. `takes` tells whether a node may get new copies now.
-    pub fn of(placement: &Placement, takes: impl Fn(NodeId) -> bool) -> Self {
+    pub fn from_placement(
+        placement: &Placement,
+        accepts_replicas: impl Fn(NodeId) -> bool,
+    ) -> Self {
         let nodes = placement.nodes().iter().map(|(id, record)| Node {
-            standing: standing(placement, *id),
-            takes: takes(*id),
+            state: planner_node_state(placement, *id),
+            accepts_replicas: accepts_replicas(*id),
             ..Node::new(*id, record.zone.clone())
         });
         let shards = placement.all_shards().map(|shard| Shard {
             shard,
-            copies: placement.replicas(shard).to_vec(),
+            replicas: placement.replicas(shard).to_vec(),
         });
         Self {
             nodes: nodes.collect(),
             shards: shards.collect(),
-            under_way: placement.moves().iter().filter_map(planned).collect(),
-            copies: placement.copies as usize,
+            in_progress: placement
+                .moves()
+                .iter()
+                .filter_map(to_planned_move)
+                .collect(),
+            copies: placement.replication_factor as usize,
         }
     }
 
     /// What the planner's functions take.
     #[must_use]
-    pub fn situation(&self) -> Situation<'_> {
-        Situation {
+    pub fn planner_input(&self) -> PlannerInput<'_> {
+        PlannerInput {
             nodes: &self.nodes,
             shards: &self.shards,
-            under_way: &self.under_way,
-            copies: self.copies,
+            active_moves: &self.in_progress,
+            replication_factor: self.copies,
             moves_per_node: MOVES_PER_NODE,
         }
     }
 }
 
-fn standing(placement: &Placement, node: NodeId) -> Standing {
-    match placement.standing(node) {
-        Some(storage::NodeState::Drained) => Standing::Drained,
-        Some(storage::NodeState::Leaving) => Standing::Leaving,
-        Some(storage::NodeState::Lost) => Standing::Lost,
-        _ => Standing::Serving,
+fn planner_node_state(placement: &Placement, node: NodeId) -> AdminState {
+    match placement.node_state(node) {
+        Some(storage::NodeState::Drained) => AdminState::Drained,
+        Some(storage::NodeState::Leaving) => AdminState::Leaving,
+        Some(storage::NodeState::Lost) => AdminState::Lost,
+        _ => AdminState::Serving,
     }
 }
 
-fn planned(order: &storage::Move) -> Option<Move> {
+fn to_planned_move(replica_move: &storage::Move) -> Option<Move> {
     Some(Move {
-        shard: ShardId(order.shard),
-        from: (order.from != 0).then_some(ReplicaId(order.from)),
+        shard: ShardId(replica_move.shard),
+        from: (replica_move.from != 0).then_some(ReplicaId(replica_move.from)),
         // The meta shard accepts only known nodes, so the id is valid.
-        to: NodeId::parse(&order.node).ok()?,
+        to: NodeId::parse(&replica_move.node).ok()?,
     })
 }
 
@@ -111,96 +120,107 @@ impl Controller {
         metrics::MOVING_REPLICAS
             .handle()
             .set(placement.moves().len() as f64);
-        if placement.epoch == 0 || !meta.is_some_and(|meta| meta.serves()) {
+        if placement.epoch == 0 || !meta.is_some_and(|meta| meta.is_serving()) {
             return;
         }
-        if let Err(reason) = self.order(&placement).await {
+        if let Err(reason) = self.execute_plan(&placement).await {
             tracing::warn!(reason, "the cluster's placement cannot be changed");
         }
     }
 
-    async fn order(&self, placement: &Placement) -> Result<(), String> {
-        let survey = Survey::new(&self.router);
-        let situation = survey.situation();
-        let vain: BTreeSet<ShardId> = planner::next_withdrawals(&situation)
+    async fn execute_plan(&self, placement: &Placement) -> Result<(), String> {
+        let view = ClusterView::new(&self.router);
+        let input = view.planner_input();
+        let infeasible: BTreeSet<ShardId> = planner::next_cancellations(&input)
             .into_iter()
             .map(|planned| planned.shard)
             .collect();
-        let under_way = placement.moves().iter().filter(|order| !order.cancelled);
-        for order in under_way.filter(|order| vain.contains(&ShardId(order.shard))) {
+        let in_progress = placement
+            .moves()
+            .iter()
+            .filter(|replica_move| !replica_move.cancelled);
+        for replica_move in
+            in_progress.filter(|replica_move| infeasible.contains(&ShardId(replica_move.shard)))
+        {
             let cancel = CancelMove {
-                shard: order.shard,
-                to: order.to,
+                shard: replica_move.shard,
+                to: replica_move.to,
             };
-            self.change(command::Command::CancelMove(cancel)).await?;
-            tracing::info!(shard = %ShardId(order.shard), node = order.node, "the move of a replica cannot end and is withdrawn");
+            self.submit_change(command::Command::CancelMove(cancel))
+                .await?;
+            tracing::info!(shard = %ShardId(replica_move.shard), node = replica_move.node, "the move of a replica cannot end and is withdrawn");
         }
         let next = if placement.moves_paused {
             Vec::new()
         } else {
-            planner::next_moves(&situation)
+            planner::next_moves(&input)
         };
         for (planned, reason) in next {
-            if let Some(start) = start(placement, &planned, reason) {
+            if let Some(start) = start_command(placement, &planned, reason) {
                 let (shard, node) = (planned.shard, planned.to);
-                self.change(command::Command::StartMove(start)).await?;
+                self.submit_change(command::Command::StartMove(start))
+                    .await?;
                 tracing::info!(%shard, %node, ?reason, "a replica will move");
             }
         }
-        let leaders = planner::next_leaders(&situation).into_iter();
-        for (shard, replica) in leaders.take(LEADERS_MAX) {
+        let leaders = planner::next_leaders(&input).into_iter();
+        for (shard, replica) in leaders.take(LEADER_CHANGES_MAX) {
             let prefer = PreferLeader {
                 shard: shard.0,
                 replica: replica.0,
             };
-            self.change(command::Command::PreferLeader(prefer)).await?;
+            self.submit_change(command::Command::PreferLeader(prefer))
+                .await?;
         }
-        for node in empty(placement) {
+        for node in removable_nodes(placement) {
             if !has_no_files(&self.router, placement, node).await {
                 continue;
             }
             let retire = RetireNode {
                 node: node.to_string(),
             };
-            self.change(command::Command::RetireNode(retire)).await?;
+            self.submit_change(command::Command::RetireNode(retire))
+                .await?;
             tracing::info!(%node, "a node has left the cluster");
         }
         Ok(())
     }
 
-    async fn change(&self, command: command::Command) -> Result<(), String> {
-        let changed = change(&self.router, command, TICK).await;
-        changed.map_err(|error| error.message)
+    async fn submit_change(&self, command: command::Command) -> Result<(), String> {
+        let result = propose_change(&self.router, command, TICK).await;
+        result.map_err(|error| error.message)
     }
 }
 
 /// Time limit for a node to say whether it can leave.
-const ASK_WITHIN: Duration = Duration::from_secs(1);
+const FILES_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a node without replicas has no files of users either that others may not have yet. Only the node itself knows, so
 /// without its answer it stays. A lost disk will never answer.
 async fn has_no_files(router: &Router, placement: &Placement, node: NodeId) -> bool {
-    if standing(placement, node) == Standing::Lost {
+    if planner_node_state(placement, node) == AdminState::Lost {
         return true;
     }
     // The round does not wait for a node that is known to be silent.
-    if router.replicas.vitals.silence(node) >= REPORT_AGE_MAX {
+    if router.replicas.peer_health.silence(node) >= REPORT_AGE_MAX {
         return false;
     }
     let clock = Request {
         request: Some(request::Request::Clock(ClockRequest {})),
     };
-    let response = router.peers.call(node, Lane::Control, ASK_WITHIN, clock);
+    let response = router
+        .peers
+        .call(node, Lane::Control, FILES_QUERY_TIMEOUT, clock);
     let response = response.await.ok().and_then(|response| response.response);
     matches!(response, Some(response::Response::Clock(clock)) if !clock.has_files)
 }
 
 /// The order of a move. `None` while the store of its target is not known.
-pub fn start(placement: &Placement, planned: &Move, reason: Reason) -> Option<StartMove> {
+pub fn start_command(placement: &Placement, planned: &Move, reason: Reason) -> Option<StartMove> {
     let target = placement.nodes().get(&planned.to)?;
     let reason = match reason {
         Reason::Lost => "its node is lost",
-        Reason::Copies => "the shard has too few copies",
+        Reason::UnderReplicated => "the shard has too few copies",
         Reason::Leaving => "its node leaves",
         Reason::Zones => "its zone has more copies of the shard than necessary",
         Reason::Balance => "its node has more replicas than others",
@@ -215,25 +235,28 @@ pub fn start(placement: &Placement, planned: &Move, reason: Reason) -> Option<St
 }
 
 /// The nodes that leave or are lost, and have no replica any more.
-fn empty(placement: &Placement) -> Vec<NodeId> {
-    let holders: BTreeSet<NodeId> = placement
+fn removable_nodes(placement: &Placement) -> Vec<NodeId> {
+    let hosts: BTreeSet<NodeId> = placement
         .all_shards()
         .flat_map(|shard| placement.replicas(shard))
         .map(|(_, node)| *node)
         .collect();
     let is_target = |node: NodeId| {
         let node = node.to_string();
-        placement.moves().iter().any(|order| order.node == node)
+        placement
+            .moves()
+            .iter()
+            .any(|replica_move| replica_move.node == node)
     };
-    let goes = |node: &NodeId| {
+    let is_departing = |node: &NodeId| {
         matches!(
-            standing(placement, *node),
-            Standing::Leaving | Standing::Lost
+            planner_node_state(placement, *node),
+            AdminState::Leaving | AdminState::Lost
         )
     };
-    let nodes = placement.nodes().keys().copied().filter(goes);
+    let nodes = placement.nodes().keys().copied().filter(is_departing);
     nodes
-        .filter(|node| !holders.contains(node) && !is_target(*node))
+        .filter(|node| !hosts.contains(node) && !is_target(*node))
         .collect()
 }
 
@@ -247,11 +270,11 @@ mod tests {
     use roost_proto::storage::{ClusterState, Member, NodeRecord};
 
     use super::*;
-    use crate::testing::{Script, node, router};
+    use crate::testing::{MockPeers, node, router};
 
     /// A node that left was restarted, and counted as gone. The only copies of its files were rejected with it.
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_does_not_answer_may_still_have_files() {
+    async fn unresponsive_node_may_still_have_files() {
         let clock = |has_files| {
             let clock = ClockResponse {
                 has_files,
@@ -260,13 +283,13 @@ mod tests {
             let response = Some(response::Response::Clock(clock));
             Some(Response { response })
         };
-        for (reply, node_state, may_go) in [
+        for (reply, node_state, expected) in [
             (clock(false), storage::NodeState::Leaving, true),
             (clock(true), storage::NodeState::Leaving, false),
             (None, storage::NodeState::Leaving, false),
             (None, storage::NodeState::Lost, true),
         ] {
-            let script = Arc::new(Script::new(move |_, _| reply.clone()));
+            let script = Arc::new(MockPeers::new(move |_, _| reply.clone()));
             let member = Member {
                 record: Some(NodeRecord {
                     id: node(2).to_string(),
@@ -279,8 +302,8 @@ mod tests {
                 ..ClusterState::default()
             };
             let placement = Placement::from_state(&state).unwrap();
-            let gone = has_no_files(&router(&script), &placement, node(2)).await;
-            assert_eq!(gone, may_go, "{node_state:?}");
+            let is_removable = has_no_files(&router(&script), &placement, node(2)).await;
+            assert_eq!(is_removable, expected, "{node_state:?}");
         }
     }
 }

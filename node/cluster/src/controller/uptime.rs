@@ -14,8 +14,8 @@ pub(super) struct Uptime(Option<Instant>);
 
 impl Uptime {
     /// Records the result of one round of probes.
-    pub(super) fn record(&mut self, all_are_up: bool) {
-        self.0 = all_are_up.then(|| self.0.unwrap_or_else(Instant::now));
+    pub(super) fn record(&mut self, all_up: bool) {
+        self.0 = all_up.then(|| self.0.unwrap_or_else(Instant::now));
     }
 
     /// Returns whether all nodes have been up for [`STABLE_AFTER`].
@@ -29,9 +29,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_is_down_or_keeps_crashing_is_not_stable() {
+    async fn down_or_crash_looping_node_is_not_stable() {
         let mut uptime = Uptime::default();
-        for (all_are_up, is_stable) in [
+        for (all_up, is_stable) in [
             (true, false),
             (true, true),
             (false, false),
@@ -40,7 +40,7 @@ mod tests {
             (true, false),
             (true, true),
         ] {
-            uptime.record(all_are_up);
+            uptime.record(all_up);
             tokio::time::advance(STABLE_AFTER / 2).await;
             assert_eq!(uptime.is_stable(), is_stable);
         }

@@ -20,7 +20,7 @@ pub struct Backpressure<S> {
     is_blocked: bool,
     /// Bytes read while blocked, minus the bytes written since.
     read_ahead: usize,
-    reader: Option<Waker>,
+    read_waker: Option<Waker>,
 }
 
 impl<S> Backpressure<S> {
@@ -30,17 +30,17 @@ impl<S> Backpressure<S> {
             stream,
             is_blocked: false,
             read_ahead: 0,
-            reader: None,
+            read_waker: None,
         }
     }
 
-    fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.is_blocked = written.is_pending();
         if let Poll::Ready(result) = &written {
             let bytes = result.as_ref().map_or(0, |bytes| *bytes);
             self.read_ahead = self.read_ahead.saturating_sub(bytes);
-            if let Some(reader) = self.reader.take() {
-                reader.wake();
+            if let Some(read_waker) = self.read_waker.take() {
+                read_waker.wake();
             }
         }
         written
@@ -54,7 +54,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Backpressure<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.is_blocked && self.read_ahead >= READ_AHEAD_BYTES_MAX {
-            self.reader = Some(cx.waker().clone());
+            self.read_waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
         let before = buffer.filled().len();
@@ -73,7 +73,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Backpressure<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.note_write(written)
+        self.record_write(written)
     }
 
     fn poll_write_vectored(
@@ -82,7 +82,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Backpressure<S> {
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, buffers);
-        self.note_write(written)
+        self.record_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -108,17 +108,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn reading_stops_until_the_client_reads() {
+    async fn pauses_reads_until_client_reads() {
         const BUFFER: usize = 4 * READ_AHEAD_BYTES_MAX;
         let (mut client, server) = tokio::io::duplex(BUFFER);
         let mut server = Backpressure::new(server);
         client.write_all(&vec![0; BUFFER]).await.unwrap();
         server.write_all(&vec![0; BUFFER]).await.unwrap();
         assert!(server.write_u8(0).now_or_never().is_none());
-        let mut part = vec![0; READ_AHEAD_BYTES_MAX];
-        server.read_exact(&mut part).await.unwrap();
+        let mut chunk = vec![0; READ_AHEAD_BYTES_MAX];
+        server.read_exact(&mut chunk).await.unwrap();
         assert!(server.read_u8().now_or_never().is_none());
-        client.read_exact(&mut part).await.unwrap();
+        client.read_exact(&mut chunk).await.unwrap();
         server.write_u8(0).await.unwrap();
         assert!(server.read_u8().now_or_never().is_some());
     }

@@ -21,21 +21,21 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::service::Routes;
 
-use super::{ConnectionPermit, Listener, requests};
+use super::{ConnectionPermit, Listener, request_service};
 use crate::tls::cluster;
 
 /// The first byte of every TLS connection: the type of a handshake record (RFC 8446, section 5.1).
-const HANDSHAKE: u8 = 22;
+const TLS_HANDSHAKE_RECORD: u8 = 22;
 
 /// The state that all connections of a port share.
-pub struct Http2 {
+pub struct Http2Server {
     builder: Builder<TokioExecutor>,
     routes: Routes,
     tls: Option<TlsAcceptor>,
     stopping: CancellationToken,
 }
 
-impl Http2 {
+impl Http2Server {
     /// A server for connections, with TLS if there are settings for it. Once the node is `stopping`, each connection
     /// finishes its open requests and ends.
     #[must_use]
@@ -56,27 +56,27 @@ impl Http2 {
     /// Accepts connections until the node is stopping, and returns when all have ended.
     pub async fn serve(self: Arc<Self>, listener: Listener) {
         let (connections, stopped) = (TaskTracker::new(), self.stopping.clone());
-        let serve = move |stream, permit| Arc::clone(&self).connection(stream, permit);
+        let serve = move |stream, permit| Arc::clone(&self).serve_connection(stream, permit);
         listener.accept(connections.clone(), stopped, serve).await;
         connections.close();
         connections.wait().await;
     }
 
     /// Serves one connection. Without TLS its memory is allocated by this call, not at the future's first poll.
-    pub fn connection(
+    pub fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
         permit: Arc<ConnectionPermit>,
     ) -> impl Future<Output = ()> + Send + 'static {
         let Some(tls) = self.tls.clone() else {
-            return self.answer(stream, permit, None).left_future();
+            return self.serve_requests(stream, permit, None).left_future();
         };
         // The handshake is a part of the connection's task. So it delays no other connection, and ends when the port closes
         // a connection that has made no valid request in time. Its memory is free once it has ended.
         let serving = async move {
-            let answering = Box::pin(self.handshake(tls, stream, permit)).await;
-            if let Some(answering) = answering {
-                answering.await;
+            let handler = Box::pin(self.handshake(tls, stream, permit)).await;
+            if let Some(handler) = handler {
+                handler.await;
             }
         };
         serving.right_future()
@@ -89,12 +89,12 @@ impl Http2 {
         stream: TcpStream,
         permit: Arc<ConnectionPermit>,
     ) -> Option<impl Future<Output = ()> + Send + 'static> {
-        let accepting = self.accept(&tls, stream);
+        let accepting = self.accept_tls(&tls, stream);
         match self.stopping.run_until_cancelled(accepting).await? {
             Ok(stream) => {
                 let stream = stream?;
-                let node = cluster::peer(stream.get_ref().1);
-                Some(Arc::clone(&self).answer(stream, permit, node))
+                let node = cluster::peer_id(stream.get_ref().1);
+                Some(Arc::clone(&self).serve_requests(stream, permit, node))
             }
             Err(error) => {
                 tracing::debug!(%error, "a TLS handshake failed");
@@ -104,14 +104,14 @@ impl Http2 {
     }
 
     /// Returns the connection after its handshake, or `None` if it uses no TLS and has ended.
-    async fn accept(
+    async fn accept_tls(
         &self,
         tls: &TlsAcceptor,
         stream: TcpStream,
     ) -> io::Result<Option<TlsStream<TcpStream>>> {
-        let mut first = [0];
-        if stream.peek(&mut first).await? > 0 && first != [HANDSHAKE] {
-            self.reject(stream).await;
+        let mut first_byte = [0];
+        if stream.peek(&mut first_byte).await? > 0 && first_byte != [TLS_HANDSHAKE_RECORD] {
+            self.reject_plaintext(stream).await;
             return Ok(None);
         }
         tls.accept(stream).await.map(Some)
@@ -119,20 +119,20 @@ impl Http2 {
 
     /// Answers every request of a connection without TLS with the reason, because the client would only report an alert that
     /// it cannot decode.
-    async fn reject(&self, stream: TcpStream) {
+    async fn reject_plaintext(&self, stream: TcpStream) {
         let reject = service_fn(async |_: Request<Incoming>| {
             let reason = "this port needs TLS: write https:// before its address";
             let status = Status::failed_precondition(reason);
             Ok::<_, Infallible>(status.into_http::<tonic::body::Body>())
         });
-        let rejected = self.builder.serve_connection(TokioIo::new(stream), reject);
-        if let Err(error) = rejected.await {
+        let serving = self.builder.serve_connection(TokioIo::new(stream), reject);
+        if let Err(error) = serving.await {
             tracing::debug!(%error, "a connection without TLS broke");
         }
     }
 
     /// Answers the requests of a connection until it ends.
-    fn answer<S>(
+    fn serve_requests<S>(
         self: Arc<Self>,
         stream: S,
         permit: Arc<ConnectionPermit>,
@@ -141,22 +141,22 @@ impl Http2 {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let requests = requests(self.routes.clone(), permit, node);
+        let requests = request_service(self.routes.clone(), permit, node);
         let serving = self
             .builder
             .serve_connection(TokioIo::new(stream), requests);
         // Boxed, because a task would otherwise reserve memory for the future both as it is passed in and as it runs.
         let mut serving = Box::pin(serving);
         async move {
-            let ended = self.stopping.run_until_cancelled(serving.as_mut()).await;
-            let ended = match ended {
-                Some(ended) => ended,
+            let result = self.stopping.run_until_cancelled(serving.as_mut()).await;
+            let result = match result {
+                Some(result) => result,
                 None => {
                     serving.as_mut().graceful_shutdown();
                     serving.await
                 }
             };
-            if let Err(error) = ended {
+            if let Err(error) = result {
                 tracing::debug!(%error, "a connection broke");
             }
         }

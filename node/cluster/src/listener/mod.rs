@@ -35,19 +35,21 @@ use hyper::http::Extensions;
 use parking_lot::Mutex;
 pub use proxy::Proxies;
 use requests::OpenRequest;
-pub use requests::{REQUESTS_MAX, STRANGERS_BYTES_MAX, STRANGERS_REQUESTS_MAX, requests};
+pub use requests::{
+    REQUESTS_MAX, UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_REQUESTS_MAX, request_service,
+};
 use roost_base::config::Forwarding;
 use roost_base::metrics;
 use roost_base::telemetry::Throttle;
 use roost_base::types::NodeId;
-pub use socket::{listen, reachable};
+pub use socket::{listen, local_connect_address};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use unauthenticated::{Anonymous, NETWORK_BITS};
+use unauthenticated::{ConnectionTracker, NETWORK_BITS};
 
 /// Interval between keepalives on an idle client connection, for every protocol. By default, nginx
 /// and most cloud load balancers close one after 60 s, and Debian's HAProxy after 50 s.
@@ -57,15 +59,15 @@ pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const TICK: Duration = Duration::from_secs(1);
 
 /// Wait before the next accept when this process has no free file or memory.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The limits of a port.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct ListenerLimits {
     /// Maximum number of open connections.
     pub connections_max: usize,
     /// Time limit for a connection's first valid request.
-    pub first_request_within: Duration,
+    pub first_request_timeout: Duration,
 }
 
 /// A bound port.
@@ -100,7 +102,7 @@ enum Clients {
 #[derive(Debug, Default)]
 struct ClientState {
     /// The client has logged in, or is another node.
-    is_known: AtomicBool,
+    is_authenticated: AtomicBool,
     /// Open requests other than sessions.
     requests: AtomicU32,
     /// Sessions that have no slot yet.
@@ -112,8 +114,8 @@ struct ClientState {
 }
 
 impl ClientState {
-    fn is_known(&self) -> bool {
-        self.is_known.load(Ordering::Relaxed)
+    fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Ordering::Relaxed)
     }
 }
 
@@ -140,7 +142,7 @@ impl ConnectionPermit {
 
     /// Takes the client's address from the PROXY protocol header. Returns false if there is none.
     async fn read_proxy_header(&mut self, stream: &mut TcpStream) -> bool {
-        static MISSING: Throttle = Throttle::new();
+        static MISSING_HEADER_LOG: Throttle = Throttle::new();
         match proxy::read_header(stream).await {
             Ok(client) => {
                 self.address = client.unwrap_or(self.address);
@@ -150,7 +152,7 @@ impl ConnectionPermit {
             Err(error) => {
                 // A TCP health check closes the connection without sending anything.
                 if error.kind() == ErrorKind::InvalidData
-                    && let Some(times) = MISSING.count()
+                    && let Some(times) = MISSING_HEADER_LOG.record()
                 {
                     tracing::warn!(
                         times,
@@ -165,7 +167,7 @@ impl ConnectionPermit {
     /// Counts the connection for the network of `address` when one must be closed to make room.
     fn attribute_to(&self, address: IpAddr) {
         let mut connections = self.admission.connections.lock();
-        connections.anonymous.set_address(self.id, address);
+        connections.tracker.set_address(self.id, address);
     }
 }
 
@@ -183,30 +185,30 @@ pub struct Connection {
     /// The node at the other end, if its certificate names one.
     pub node: Option<NodeId>,
     /// A page in a browser is at the other end. Other nodes have other addresses for it.
-    pub is_page: bool,
+    pub is_browser: bool,
 }
 
 /// Keeps a connection from being closed to make room, until it is dropped.
 #[derive(Debug)]
-pub struct Pinned(Weak<ConnectionPermit>);
+pub struct PinGuard(Weak<ConnectionPermit>);
 
 /// The connections of one port.
 struct Admission {
     port: &'static str,
-    bounds: Bounds,
+    limits: ListenerLimits,
     connections: Mutex<Connections>,
     /// Notified when a connection has been closed.
     closed: Notify,
-    open: ::metrics::Gauge,
+    open_gauge: ::metrics::Gauge,
     /// Limits the log lines about connections that were closed because there was no room.
-    crowded: Throttle,
+    overflow_log: Throttle,
 }
 
 #[derive(Default)]
 struct Connections {
     open: usize,
     next_id: u64,
-    anonymous: Anonymous,
+    tracker: ConnectionTracker,
 }
 
 impl Listener {
@@ -216,18 +218,22 @@ impl Listener {
     ///
     /// # Errors
     /// When the port is in use or not allowed.
-    pub fn bind(port: &'static str, address: SocketAddr, bounds: Bounds) -> io::Result<Self> {
+    pub fn bind(
+        port: &'static str,
+        address: SocketAddr,
+        limits: ListenerLimits,
+    ) -> io::Result<Self> {
         let socket = listen(address)?;
         metrics::CONNECTIONS_LIMIT
             .of(port)
-            .set(bounds.connections_max as f64);
+            .set(limits.connections_max as f64);
         let admission = Arc::new(Admission {
             port,
-            bounds,
+            limits,
             connections: Mutex::default(),
             closed: Notify::new(),
-            open: metrics::CONNECTIONS.of(port),
-            crowded: Throttle::new(),
+            open_gauge: metrics::CONNECTIONS.of(port),
+            overflow_log: Throttle::new(),
         });
         Ok(Self {
             socket,
@@ -250,7 +256,7 @@ impl Listener {
 
     /// Takes client addresses from these proxies.
     #[must_use]
-    pub fn behind(self, proxies: Proxies) -> Self {
+    pub fn with_proxies(self, proxies: Proxies) -> Self {
         Self { proxies, ..self }
     }
 
@@ -273,14 +279,14 @@ impl Listener {
         F: Future<Output = ()> + Send + 'static,
     {
         let serve = Arc::new(serve);
-        let failures = Throttle::new();
+        let failure_log = Throttle::new();
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
                 () = stopped.cancelled() => return,
                 _ = tick.tick() => {
-                    self.admission.close_silent();
+                    self.admission.close_idle();
                     continue;
                 }
                 accepted = self.socket.accept() => accepted,
@@ -293,16 +299,16 @@ impl Listener {
                         let id = permit.id;
                         let task = self.spawn(stream, permit, &tasks, &stopped, &serve);
                         let mut connections = self.admission.connections.lock();
-                        connections.anonymous.is_served_by(id, task);
+                        connections.tracker.set_task(id, task);
                     }
                 }
-                Err(error) if went_away(error.kind()) => {}
+                Err(error) if is_client_disconnect(error.kind()) => {}
                 Err(error) => {
-                    if let Some(times) = failures.count() {
+                    if let Some(times) = failure_log.record() {
                         let port = self.admission.port;
                         tracing::warn!(port, times, %error, "cannot accept connections");
                     }
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -344,7 +350,7 @@ impl Listener {
 }
 
 /// Whether the client closed the connection before it was accepted.
-fn went_away(error: ErrorKind) -> bool {
+fn is_client_disconnect(error: ErrorKind) -> bool {
     matches!(
         error,
         ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset | ErrorKind::ConnectionRefused
@@ -354,17 +360,17 @@ fn went_away(error: ErrorKind) -> bool {
 impl Admission {
     /// Counts a new connection, if there is room or room can be made.
     async fn admit(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionPermit> {
-        if !self.make_room().await {
-            self.count_crowded("rejected");
+        if !self.ensure_capacity().await {
+            self.record_overflow("rejected");
             return None;
         }
         let mut connections = self.connections.lock();
         let id = connections.next_id;
         connections.next_id += 1;
         connections.open += 1;
-        connections.anonymous.insert(id, address, Instant::now());
+        connections.tracker.insert(id, address, Instant::now());
         drop(connections);
-        self.open.increment(1.0);
+        self.open_gauge.increment(1.0);
         let admission = Arc::clone(self);
         Some(ConnectionPermit {
             id,
@@ -376,51 +382,53 @@ impl Admission {
 
     /// Returns true if there is room. If not, closes an anonymous connection and waits until its file is closed.
     /// Returns false if there is no anonymous connection.
-    async fn make_room(&self) -> bool {
+    async fn ensure_capacity(&self) -> bool {
         loop {
             // Registered before the check, so that a close between the check and the wait is not missed.
             let closed = self.closed.notified();
-            let crowded_out = {
+            let evicted = {
                 let mut connections = self.connections.lock();
-                if connections.open < self.bounds.connections_max {
+                if connections.open < self.limits.connections_max {
                     return true;
                 }
-                let anonymous = &mut connections.anonymous;
-                anonymous.first_to_go().and_then(|id| anonymous.remove(id))
+                let tracker = &mut connections.tracker;
+                tracker
+                    .eviction_candidate()
+                    .and_then(|id| tracker.remove(id))
             };
-            match crowded_out {
+            match evicted {
                 Some(task) => task.abort(),
                 None => return false,
             }
-            self.count_crowded("crowded_out");
+            self.record_overflow("crowded_out");
             closed.await;
         }
     }
 
     /// Closes connections that made no valid request in time, or no further one for long.
-    fn close_silent(&self) {
-        let silent: Vec<AbortHandle> = {
-            let anonymous = &mut self.connections.lock().anonymous;
-            let ids = anonymous.silent_for(self.bounds.first_request_within);
+    fn close_idle(&self) {
+        let idle: Vec<AbortHandle> = {
+            let tracker = &mut self.connections.lock().tracker;
+            let ids = tracker.idle_connections(self.limits.first_request_timeout);
             ids.into_iter()
-                .filter_map(|id| anonymous.remove(id))
+                .filter_map(|id| tracker.remove(id))
                 .collect()
         };
-        for task in silent {
+        for task in idle {
             task.abort();
             metrics::CLOSED_CONNECTIONS.of("silent").increment(1);
         }
-        self.log_crowded(self.crowded.due());
+        self.log_overflow(self.overflow_log.take_due());
     }
 
-    fn count_crowded(&self, reason: &'static str) {
+    fn record_overflow(&self, reason: &'static str) {
         metrics::CLOSED_CONNECTIONS.of(reason).increment(1);
-        self.log_crowded(self.crowded.count());
+        self.log_overflow(self.overflow_log.record());
     }
 
-    fn log_crowded(&self, closed: Option<u64>) {
+    fn log_overflow(&self, closed: Option<u64>) {
         if let Some(closed) = closed {
-            let (port, connections_max) = (self.port, self.bounds.connections_max);
+            let (port, connections_max) = (self.port, self.limits.connections_max);
             tracing::warn!(
                 port,
                 connections_max,
@@ -445,10 +453,10 @@ impl Connection {
     #[must_use]
     pub fn new(permit: &Arc<ConnectionPermit>) -> Self {
         let (address, client) = permit.client(&HeaderMap::new());
-        Self::of_client(permit, address, client)
+        Self::for_client(permit, address, client)
     }
 
-    fn of_client(
+    fn for_client(
         permit: &Arc<ConnectionPermit>,
         address: IpAddr,
         client: Arc<ClientState>,
@@ -459,74 +467,73 @@ impl Connection {
             request: None,
             address: Some(address),
             node: None,
-            is_page: false,
+            is_browser: false,
         }
     }
 
     /// Whether the client has logged in, or is another node.
-    pub fn is_known(&self) -> bool {
-        self.client.as_ref().is_none_or(|client| client.is_known())
+    pub fn is_authenticated(&self) -> bool {
+        self.client
+            .as_ref()
+            .is_none_or(|client| client.is_authenticated())
     }
 
     /// The connection that a request came over.
     #[must_use]
-    pub fn of(request: &Extensions) -> Self {
+    pub fn from_extensions(request: &Extensions) -> Self {
         request.get::<Self>().cloned().unwrap_or_default()
     }
 
     /// Notes a valid request: the connection may stay for a while, if there is room.
-    pub fn has_asked(&self) {
-        self.with_anonymous(|anonymous, id| anonymous.has_asked(id));
+    pub fn record_request(&self) {
+        self.with_tracker(|tracker, id| tracker.record_request(id));
     }
 
     /// Notes a valid credential of a user: the client may have more open requests.
-    pub fn has_logged_in(&self) {
+    pub fn record_login(&self) {
         if let Some(client) = &self.client {
-            client.is_known.store(true, Ordering::Relaxed);
+            client.is_authenticated.store(true, Ordering::Relaxed);
         }
-        self.has_asked();
+        self.record_request();
     }
 
     /// Notes a valid credential of a node, an administrator or a service: the connection is pinned
     /// until it ends.
     pub fn trust(&self) {
-        self.has_logged_in();
+        self.record_login();
         self.pin().0 = Weak::new();
     }
 
     /// Keeps the connection open when the port is full, and lifts the limit on the size of the
     /// current request. The caller must limit the pins of each user.
-    pub fn pin(&self) -> Pinned {
+    pub fn pin(&self) -> PinGuard {
         if let Some(request) = &self.request {
             request.allow_large_body();
         }
-        self.with_anonymous(Anonymous::pin);
-        Pinned(self.permit.clone())
+        self.with_tracker(ConnectionTracker::pin);
+        PinGuard(self.permit.clone())
     }
 
     /// As [`Connection::pin`]. The request no longer counts as open, because it has a session slot.
-    pub fn pin_session(&self) -> Pinned {
+    pub fn pin_session(&self) -> PinGuard {
         if let Some(request) = &self.request {
             request.release();
         }
         self.pin()
     }
 
-    fn with_anonymous(&self, change: impl FnOnce(&mut Anonymous, u64)) {
+    fn with_tracker(&self, update: impl FnOnce(&mut ConnectionTracker, u64)) {
         if let Some(permit) = self.permit.upgrade() {
-            change(
-                &mut permit.admission.connections.lock().anonymous,
-                permit.id,
-            );
+            update(&mut permit.admission.connections.lock().tracker, permit.id);
         }
     }
 }
 
-impl Drop for Pinned {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         if let Some(permit) = self.0.upgrade() {
             let mut connections = permit.admission.connections.lock();
-            connections.anonymous.unpin(permit.id);
+            connections.tracker.unpin(permit.id);
         }
     }
 }
@@ -567,10 +574,10 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut connections = self.admission.connections.lock();
         connections.open -= 1;
-        let anonymous = connections.anonymous.remove(self.id);
+        let tracker = connections.tracker.remove(self.id);
         drop(connections);
-        drop(anonymous);
-        self.admission.open.decrement(1.0);
+        drop(tracker);
+        self.admission.open_gauge.decrement(1.0);
         self.admission.closed.notify_waiters();
     }
 }

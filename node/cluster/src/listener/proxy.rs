@@ -114,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    fn client(peer: &str, lines: &[&[u8]]) -> String {
+    fn client_address(peer: &str, lines: &[&[u8]]) -> String {
         let proxies = Proxies::new(&["10.0.0.0/24".parse().unwrap()], Forwarding::XForwardedFor);
         let mut headers = HeaderMap::new();
         for line in lines {
@@ -125,24 +125,42 @@ mod tests {
     }
 
     #[test]
-    fn the_client_is_the_rightmost_untrusted_hop() {
-        assert_eq!(client("10.0.0.1", &[b"192.0.2.1"]), "192.0.2.1");
-        assert_eq!(client("::ffff:10.0.0.1", &[b"192.0.2.1"]), "192.0.2.1");
-        assert_eq!(client("10.0.0.1", &[b"192.0.2.1, 10.0.0.2"]), "192.0.2.1");
-        assert_eq!(client("10.0.0.1", &[b"192.0.2.1:4711"]), "192.0.2.1");
-        assert_eq!(client("10.0.0.1", &[b"[2001:db8::1]:4711"]), "2001:db8::1");
-        assert_eq!(client("10.0.0.1", &[b"2001:db8::1"]), "2001:db8::1");
-        assert_eq!(client("10.0.0.1", &[]), "10.0.0.1");
+    fn client_is_rightmost_untrusted_hop() {
+        assert_eq!(client_address("10.0.0.1", &[b"192.0.2.1"]), "192.0.2.1");
+        assert_eq!(
+            client_address("::ffff:10.0.0.1", &[b"192.0.2.1"]),
+            "192.0.2.1"
+        );
+        assert_eq!(
+            client_address("10.0.0.1", &[b"192.0.2.1, 10.0.0.2"]),
+            "192.0.2.1"
+        );
+        assert_eq!(
+            client_address("10.0.0.1", &[b"192.0.2.1:4711"]),
+            "192.0.2.1"
+        );
+        assert_eq!(
+            client_address("10.0.0.1", &[b"[2001:db8::1]:4711"]),
+            "2001:db8::1"
+        );
+        assert_eq!(client_address("10.0.0.1", &[b"2001:db8::1"]), "2001:db8::1");
+        assert_eq!(client_address("10.0.0.1", &[]), "10.0.0.1");
     }
 
     #[test]
-    fn a_client_cannot_forge_or_hide_its_address() {
-        assert_eq!(client("192.0.2.1", &[b"198.51.100.1"]), "192.0.2.1");
+    fn client_cannot_forge_or_hide_its_address() {
+        assert_eq!(client_address("192.0.2.1", &[b"198.51.100.1"]), "192.0.2.1");
         for forged in [&b"198.51.100.1"[..], b"10.0.0.2", b"", b"unknown", b"\xff"] {
             let appended = [forged, b", 192.0.2.1"].concat();
-            assert_eq!(client("10.0.0.1", &[&appended]), "192.0.2.1");
-            assert_eq!(client("10.0.0.1", &[forged, b"192.0.2.1"]), "192.0.2.1");
+            assert_eq!(client_address("10.0.0.1", &[&appended]), "192.0.2.1");
+            assert_eq!(
+                client_address("10.0.0.1", &[forged, b"192.0.2.1"]),
+                "192.0.2.1"
+            );
         }
-        assert_eq!(client("10.0.0.1", &[b"198.51.100.1, unknown"]), "10.0.0.1");
+        assert_eq!(
+            client_address("10.0.0.1", &[b"198.51.100.1, unknown"]),
+            "10.0.0.1"
+        );
     }
 }

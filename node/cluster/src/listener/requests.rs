@@ -31,7 +31,7 @@ use tonic::service::Routes;
 use super::{ClientState, Connection, ConnectionPermit};
 
 /// Maximum number of open requests of a connection before its login.
-pub const STRANGERS_REQUESTS_MAX: u32 = 16;
+pub const UNAUTHENTICATED_REQUESTS_MAX: u32 = 16;
 
 /// Maximum number of open requests after the login.
 pub const REQUESTS_MAX: u32 = 128;
@@ -42,7 +42,7 @@ const SESSION_STARTS_MAX: u32 = 128;
 
 /// Maximum bytes of the open requests in memory before the login. The largest request that brings
 /// its own credentials has 68 KiB: a profile.
-pub const STRANGERS_BYTES_MAX: usize = 128 * 1024;
+pub const UNAUTHENTICATED_BYTES_MAX: usize = 128 * 1024;
 
 /// The same after the login.
 const BYTES_MAX: usize = 1024 * 1024;
@@ -57,7 +57,7 @@ const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
 const RETRY_AFTER_MS: u64 = 250;
 
 /// Time limit from a request's head to the answer's head, before the login. Uploads of users may take longer.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const UNAUTHENTICATED_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SESSION_PATH: &str = "/roost.v1.Messaging/Session";
 
@@ -72,49 +72,54 @@ pub(super) struct OpenRequest {
 }
 
 /// The body of a request.
-struct Content<B> {
+struct RequestBody<B> {
     body: B,
     request: Arc<OpenRequest>,
 }
 
 /// The body of a response.
-pub struct Answer {
+pub struct ResponseBody {
     body: tonic::body::Body,
     request: Option<Arc<OpenRequest>>,
-    is_call: bool,
+    is_grpc: bool,
 }
 
 /// A part of a response that keeps its request open while it waits in the connection's buffers.
-struct Unsent {
+struct UnsentChunk {
     bytes: Bytes,
     request: Arc<OpenRequest>,
 }
 
 /// Answers the requests of a connection, and tells the services which connection each came over. `node` is the node at the other
 /// end, if its certificate names one.
-pub fn requests<B>(
+pub fn request_service<B>(
     routes: Routes,
     permit: Arc<ConnectionPermit>,
     node: Option<NodeId>,
-) -> impl Service<Request<B>, Response = Response<Answer>, Error = Infallible, Future: Send + 'static>
+) -> impl Service<
+    Request<B>,
+    Response = Response<ResponseBody>,
+    Error = Infallible,
+    Future: Send + 'static,
+>
 where
     B: Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<BoxError>,
 {
     let routes = TowerToHyperService::new(routes);
     service_fn(move |request: Request<B>| {
-        let is_call = is_call(&request);
+        let is_grpc = is_grpc_request(&request);
         let (address, client) = permit.client(request.headers());
         if node.is_some() {
-            client.is_known.store(true, Ordering::Relaxed);
+            client.is_authenticated.store(true, Ordering::Relaxed);
         }
         let open = OpenRequest::begin(&client, request.uri().path() == SESSION_PATH);
-        let answering = open.map(|open| {
-            let mut request = request.map(|body| Content {
+        let handler = open.map(|open| {
+            let mut request = request.map(|body| RequestBody {
                 body,
                 request: Arc::clone(&open),
             });
-            let mut connection = Connection::of_client(&permit, address, Arc::clone(&client));
+            let mut connection = Connection::for_client(&permit, address, Arc::clone(&client));
             (connection.node, connection.request) = (node, Some(Arc::clone(&open)));
             request.extensions_mut().insert(connection);
             (open, routes.call(request))
@@ -123,34 +128,34 @@ where
         async move {
             // HTTP/2 runs each request in its own task, which may outlive the connection's.
             let _permit = permit;
-            let Some((open, answering)) = answering else {
+            let Some((open, handler)) = handler else {
                 let status = overloaded("this connection has too many open requests");
-                return Ok(rejection(is_call, status, StatusCode::TOO_MANY_REQUESTS));
+                return Ok(rejection(is_grpc, status, StatusCode::TOO_MANY_REQUESTS));
             };
-            let mut answering = pin!(answering);
-            let response = match timeout(ANSWER_WITHIN, answering.as_mut()).await {
+            let mut handler = pin!(handler);
+            let response = match timeout(UNAUTHENTICATED_REQUEST_TIMEOUT, handler.as_mut()).await {
                 Ok(response) => response?,
-                Err(_) if client.is_known() => answering.await?,
+                Err(_) if client.is_authenticated() => handler.await?,
                 Err(_) => {
-                    let why = "the request was not complete in time";
-                    let status = Status::deadline_exceeded(why);
-                    return Ok(rejection(is_call, status, StatusCode::REQUEST_TIMEOUT));
+                    let reason = "the request was not complete in time";
+                    let status = Status::deadline_exceeded(reason);
+                    return Ok(rejection(is_grpc, status, StatusCode::REQUEST_TIMEOUT));
                 }
             };
             let request = Some(open);
-            Ok(response.map(|body| Answer {
+            Ok(response.map(|body| ResponseBody {
                 body,
                 request,
-                is_call,
+                is_grpc,
             }))
         }
     })
 }
 
-fn overloaded(why: &str) -> Status {
+fn overloaded(reason: &str) -> Status {
     let error = Error {
         code: Code::Overloaded.into(),
-        message: why.to_owned(),
+        message: reason.to_owned(),
         retryable: true,
         retry_after_ms: RETRY_AFTER_MS,
         ..Error::default()
@@ -159,22 +164,23 @@ fn overloaded(why: &str) -> Status {
 }
 
 /// Whether this is a call of gRPC, and not a request for a file.
-fn is_call<B>(request: &Request<B>) -> bool {
-    let kind = request.headers().get(CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+fn is_grpc_request<B>(request: &Request<B>) -> bool {
+    let content_type = request.headers().get(CONTENT_TYPE);
+    content_type
+        .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// What a client gets in place of an answer: clients of gRPC look only at its own status, others at that of HTTP.
-fn rejection(is_call: bool, status: Status, code: StatusCode) -> Response<Answer> {
+fn rejection(is_grpc: bool, status: Status, code: StatusCode) -> Response<ResponseBody> {
     let mut response = status.into_http();
-    if !is_call {
+    if !is_grpc {
         *response.status_mut() = code;
         response.headers_mut().insert(RETRY_AFTER, 1.into());
     }
-    response.map(|body| Answer {
+    response.map(|body| ResponseBody {
         body,
         request: None,
-        is_call,
+        is_grpc,
     })
 }
 
@@ -187,10 +193,10 @@ impl OpenRequest {
             is_released: AtomicBool::new(false),
             bytes: Mutex::new(Some(0)),
         };
-        let max = match (is_session, client.is_known()) {
+        let max = match (is_session, client.is_authenticated()) {
             (true, _) => SESSION_STARTS_MAX,
             (false, true) => REQUESTS_MAX,
-            (false, false) => STRANGERS_REQUESTS_MAX,
+            (false, false) => UNAUTHENTICATED_REQUESTS_MAX,
         };
         let before = request.counter().fetch_add(1, Ordering::Relaxed);
         (before < max).then(|| Arc::new(request))
@@ -218,17 +224,17 @@ impl OpenRequest {
     }
 
     /// Counts a part of the body. Returns false if the client has exceeded its limit.
-    fn count(&self, bytes: usize) -> bool {
+    fn charge_bytes(&self, bytes: usize) -> bool {
         let Some(counted) = &mut *self.bytes.lock() else {
             return true;
         };
         *counted += bytes;
-        let all = self.client.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        all <= STRANGERS_BYTES_MAX || self.client.is_known() && all <= BYTES_MAX
+        let total = self.client.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        total <= UNAUTHENTICATED_BYTES_MAX || self.client.is_authenticated() && total <= BYTES_MAX
     }
 
     /// Whether the client has room for a part of the response.
-    fn may_respond(&self, bytes: usize) -> bool {
+    fn can_respond(&self, bytes: usize) -> bool {
         bytes <= SMALL_RESPONSE_BYTES
             || self.client.unsent_bytes.load(Ordering::Relaxed) <= UNSENT_BYTES_MAX
             || self.bytes.lock().is_none()
@@ -242,7 +248,7 @@ impl Drop for OpenRequest {
     }
 }
 
-impl Unsent {
+impl UnsentChunk {
     fn wrap(bytes: Bytes, request: &Arc<OpenRequest>) -> Bytes {
         let unsent = &request.client.unsent_bytes;
         unsent.fetch_add(bytes.len(), Ordering::Relaxed);
@@ -251,20 +257,20 @@ impl Unsent {
     }
 }
 
-impl Drop for Unsent {
+impl Drop for UnsentChunk {
     fn drop(&mut self) {
         let unsent = &self.request.client.unsent_bytes;
         unsent.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 
-impl AsRef<[u8]> for Unsent {
+impl AsRef<[u8]> for UnsentChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl<B> Body for Content<B>
+impl<B> Body for RequestBody<B>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<BoxError>,
@@ -278,7 +284,9 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(Ok(frame)) = &frame
-            && !self.request.count(frame.data_ref().map_or(0, Bytes::len))
+            && !self
+                .request
+                .charge_bytes(frame.data_ref().map_or(0, Bytes::len))
         {
             let status = overloaded("the open requests of this connection are too large");
             return Poll::Ready(Some(Err(status.into())));
@@ -295,7 +303,7 @@ where
     }
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -309,8 +317,8 @@ impl Body for Answer {
             return Poll::Ready(frame);
         };
         if let Some(Ok(frame)) = &frame
-            && self.is_call
-            && !request.may_respond(frame.data_ref().map_or(0, Bytes::len))
+            && self.is_grpc
+            && !request.can_respond(frame.data_ref().map_or(0, Bytes::len))
         {
             // Every call is safe to repeat.
             self.body = tonic::body::Body::empty();
@@ -319,7 +327,7 @@ impl Body for Answer {
             let added = status.add_header(&mut trailers);
             return Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))));
         }
-        let unsent = |bytes| Unsent::wrap(bytes, request);
+        let unsent = |bytes| UnsentChunk::wrap(bytes, request);
         Poll::Ready(frame.map(|frame| Ok(frame?.map_data(unsent))))
     }
 

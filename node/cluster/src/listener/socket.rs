@@ -21,7 +21,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Returns the address at which a client on this host reaches a listener.
-pub fn reachable(listen: SocketAddr) -> SocketAddr {
+pub fn local_connect_address(listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() {
         (Ipv4Addr::LOCALHOST, listen.port()).into()
     } else {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_ipv6_wildcard_accepts_ipv4_on_every_kernel() {
+    async fn ipv6_wildcard_accepts_ipv4_on_any_kernel() {
         let no_ipv6 = || Err(Errno::AFNOSUPPORT.into());
         let v6_only_by_default = || {
             let socket = TcpSocket::new_v6()?;
@@ -76,7 +76,7 @@ mod tests {
             listen_with(wildcard, no_ipv6).unwrap(),
             listen_with(wildcard, v6_only_by_default).unwrap(),
         ] {
-            let address = reachable(listener.local_addr().unwrap());
+            let address = local_connect_address(listener.local_addr().unwrap());
             TcpStream::connect(address).await.unwrap();
         }
         let specific = listen_with("[::1]:0".parse().unwrap(), no_ipv6);

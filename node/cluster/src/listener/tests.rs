@@ -8,14 +8,14 @@ use tokio::time::timeout;
 use super::*;
 
 /// Time limit for events that must happen.
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn listen(connections_max: usize, first_request_within: Duration) -> (Listener, SocketAddr) {
-    let bounds = Bounds {
+fn listen(connections_max: usize, first_request_timeout: Duration) -> (Listener, SocketAddr) {
+    let limits = ListenerLimits {
         connections_max,
-        first_request_within,
+        first_request_timeout,
     };
-    let listener = Listener::bind("client", ([127, 0, 0, 1], 0).into(), bounds).unwrap();
+    let listener = Listener::bind("client", ([127, 0, 0, 1], 0).into(), limits).unwrap();
     let address = listener.address().unwrap();
     (listener, address)
 }
@@ -32,7 +32,7 @@ async fn echo(mut stream: TcpStream, permit: Arc<ConnectionPermit>) {
     let connection = Connection::new(&permit);
     while let Ok(byte) = stream.read_u8().await {
         match byte {
-            b'a' => connection.has_asked(),
+            b'a' => connection.record_request(),
             b'l' => connection.trust(),
             _ => {}
         }
@@ -44,25 +44,25 @@ async fn connect(address: SocketAddr) -> TcpStream {
     TcpStream::connect(address).await.unwrap()
 }
 
-async fn say(stream: &mut TcpStream, byte: u8) {
+async fn round_trip(stream: &mut TcpStream, byte: u8) {
     stream.write_u8(byte).await.unwrap();
-    let response = timeout(LIMIT, stream.read_u8()).await;
+    let response = timeout(TIMEOUT, stream.read_u8()).await;
     assert_eq!(response.expect("an answer in time").unwrap(), byte);
 }
 
-async fn is_closed(mut stream: TcpStream) {
-    let end = timeout(LIMIT, stream.read_u8()).await;
-    assert!(end.expect("it is closed").is_err());
+async fn assert_closed(mut stream: TcpStream) {
+    let result = timeout(TIMEOUT, stream.read_u8()).await;
+    assert!(result.expect("it is closed").is_err());
 }
 
 /// Goal: many clients can connect while the node is busy. (When 1,000 clients connected at once, only 129 succeeded at
 /// first.) Method: more connections than the usual backlog of 128, none of which is accepted. A connection beyond the
 /// backlog would wait until the time limit.
 #[tokio::test]
-async fn hundreds_of_clients_can_wait_to_be_accepted() {
+async fn backlog_holds_hundreds_of_connections() {
     const WAITING: usize = 200;
-    let (_listener, address) = listen(1, LIMIT);
-    let connect = |_| std::net::TcpStream::connect_timeout(&address, LIMIT);
+    let (_listener, address) = listen(1, TIMEOUT);
+    let connect = |_| std::net::TcpStream::connect_timeout(&address, TIMEOUT);
     let waiting: io::Result<Vec<_>> = (0..WAITING).map(connect).collect();
     assert_eq!(waiting.expect("room for all").len(), WAITING);
 }
@@ -70,71 +70,73 @@ async fn hundreds_of_clients_can_wait_to_be_accepted() {
 /// Goal: a connection that makes no valid request in time is closed. Method: one connection sends nothing, one sends
 /// invalid bytes, and one, older than both, makes a valid request.
 #[tokio::test]
-async fn a_connection_without_a_valid_request_is_closed() {
+async fn closes_connection_without_valid_request() {
     let (listener, address) = listen(10, Duration::from_secs(1));
     let _serving = serve(listener);
-    let mut asking = connect(address).await;
-    say(&mut asking, b'a').await;
-    let silent = connect(address).await;
-    let mut babbling = connect(address).await;
-    say(&mut babbling, b'x').await;
-    is_closed(silent).await;
-    is_closed(babbling).await;
-    say(&mut asking, b'x').await;
+    let mut active = connect(address).await;
+    round_trip(&mut active, b'a').await;
+    let idle = connect(address).await;
+    let mut invalid = connect(address).await;
+    round_trip(&mut invalid, b'x').await;
+    assert_closed(idle).await;
+    assert_closed(invalid).await;
+    round_trip(&mut active, b'x').await;
 }
 
 /// Goal: at the maximum, a connection that has logged in stays, and a new one replaces one that has not logged in. When
 /// all have logged in, the new one is closed. The maximum is never exceeded.
 #[tokio::test]
-async fn connections_that_have_logged_in_stay_at_the_bound() {
-    let (listener, address) = listen(2, LIMIT);
+async fn pinned_connections_are_not_evicted_at_limit() {
+    let (listener, address) = listen(2, TIMEOUT);
     let admission = Arc::clone(&listener.admission);
     let _serving = serve(listener);
-    let mut known = connect(address).await;
-    say(&mut known, b'l').await;
-    let mut asking = connect(address).await;
-    say(&mut asking, b'a').await;
+    let mut trusted = connect(address).await;
+    round_trip(&mut trusted, b'l').await;
+    let mut active = connect(address).await;
+    round_trip(&mut active, b'a').await;
     let mut new = connect(address).await;
-    say(&mut new, b'l').await;
-    is_closed(asking).await;
-    is_closed(connect(address).await).await;
-    say(&mut known, b'x').await;
-    say(&mut new, b'x').await;
+    round_trip(&mut new, b'l').await;
+    assert_closed(active).await;
+    assert_closed(connect(address).await).await;
+    round_trip(&mut trusted, b'x').await;
+    round_trip(&mut new, b'x').await;
     assert_eq!(admission.connections.lock().open, 2);
     drop(new);
     // There is room again as soon as the node has seen the end.
-    let again = async {
+    let reconnect = async {
         while admission.connections.lock().open == 2 {
             tokio::task::yield_now().await;
         }
-        say(&mut connect(address).await, b'x').await;
+        round_trip(&mut connect(address).await, b'x').await;
     };
-    timeout(LIMIT, again).await.expect("there is room again");
+    timeout(TIMEOUT, reconnect)
+        .await
+        .expect("there is room again");
 }
 
 #[tokio::test]
-async fn a_connection_can_be_replaced_once_its_last_pin_is_dropped() {
-    let (listener, _) = listen(1, LIMIT);
+async fn connection_is_evictable_after_last_pin_is_dropped() {
+    let (listener, _) = listen(1, TIMEOUT);
     let permit = listener.admission.admit([192, 0, 2, 1].into()).await;
     let permit = Arc::new(permit.unwrap());
     let connection = Connection::new(&permit);
-    let can_be_replaced = || {
+    let is_evictable = || {
         let connections = listener.admission.connections.lock();
-        connections.anonymous.first_to_go().is_some()
+        connections.tracker.eviction_candidate().is_some()
     };
-    connection.has_logged_in();
-    assert!(can_be_replaced(), "a login alone pins nothing");
+    connection.record_login();
+    assert!(is_evictable(), "a login alone pins nothing");
     let (first, second) = (connection.pin(), connection.pin());
     drop(first);
-    assert!(!can_be_replaced());
+    assert!(!is_evictable());
     drop(second);
-    assert!(can_be_replaced());
+    assert!(is_evictable());
 }
 
 /// Goal: a stranger cannot keep parts of requests in the memory of a node. Method: a request whose rest never comes, and one with
 /// more bytes than a stranger may send. A client that logs in with its request gets more of both.
 #[tokio::test(start_paused = true)]
-async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
+async fn unauthenticated_requests_are_limited_in_time_and_size() {
     use axum::body::{Body, Bytes};
     use axum::extract::Request;
     use axum::http::StatusCode;
@@ -144,7 +146,7 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
 
     let read = async |request: Request| {
         if request.uri().path() == "/known" {
-            Connection::of(request.extensions()).trust();
+            Connection::from_extensions(request.extensions()).trust();
         }
         match axum::body::to_bytes(request.into_body(), usize::MAX).await {
             Ok(_) => StatusCode::OK,
@@ -152,8 +154,8 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
         }
     };
     let routes = axum::Router::new().route("/{path}", post(read));
-    let (listener, _) = listen(1, LIMIT);
-    let response = async |path: &str, parts: usize, rest: Duration| {
+    let (listener, _) = listen(1, TIMEOUT);
+    let response = async |path: &str, parts: usize, delay: Duration| {
         let permit = listener
             .admission
             .admit([192, 0, 2, 1].into())
@@ -163,25 +165,25 @@ async fn the_rest_of_a_strangers_request_must_come_soon_and_be_small() {
         let part = Ok::<_, std::convert::Infallible>(Bytes::from_static(&[7; 16_384]));
         let last = part.clone();
         let late = stream::once(async move {
-            tokio::time::sleep(rest).await;
+            tokio::time::sleep(delay).await;
             last
         });
         let parts = stream::iter(vec![part; parts]).chain(late);
         let request = Request::post(path).body(Body::from_stream(parts)).unwrap();
-        let service = requests(routes.clone().into(), Arc::clone(&permit), None);
+        let service = request_service(routes.clone().into(), Arc::clone(&permit), None);
         let status = service.call(request).await.unwrap().status();
         let (_, client) = permit.client(&HeaderMap::new());
         assert_eq!(client.bytes.load(Ordering::Relaxed), 0, "nothing is left");
         status
     };
-    let (soon, late) = (Duration::from_secs(20), Duration::from_secs(40));
-    assert_eq!(response("/stranger", 6, soon).await, StatusCode::OK);
+    let (short_delay, late) = (Duration::from_secs(20), Duration::from_secs(40));
+    assert_eq!(response("/stranger", 6, short_delay).await, StatusCode::OK);
     assert_eq!(
         response("/stranger", 6, late).await,
         StatusCode::REQUEST_TIMEOUT
     );
     assert_eq!(
-        response("/stranger", 8, soon).await,
+        response("/stranger", 8, short_delay).await,
         StatusCode::PAYLOAD_TOO_LARGE
     );
     assert_eq!(response("/known", 100, late).await, StatusCode::OK);
@@ -193,22 +195,22 @@ fn proxies(trusted: &str, forwarding: Forwarding) -> Proxies {
 
 /// Sends `parts` and then an HTTP request that claims to be from 198.51.100.1. Returns the client
 /// address that the service sees, or `None` if the connection is closed.
-async fn address_seen(proxies: Proxies, parts: &[&[u8]]) -> Option<String> {
-    let address_of = async |axum::Extension(connection): axum::Extension<Connection>| {
+async fn observed_address(proxies: Proxies, parts: &[&[u8]]) -> Option<String> {
+    let echo_address = async |axum::Extension(connection): axum::Extension<Connection>| {
         connection.address.unwrap().to_string()
     };
-    let routes = axum::Router::new().fallback(address_of);
+    let routes = axum::Router::new().fallback(echo_address);
     let serve = move |stream, permit| {
-        let service = requests(routes.clone().into(), permit, None);
+        let service = request_service(routes.clone().into(), permit, None);
         let stream = hyper_util::rt::TokioIo::new(stream);
         let serving = hyper::server::conn::http1::Builder::new().serve_connection(stream, service);
         async move { drop(serving.await) }
     };
-    let (listener, address) = listen(1, LIMIT);
+    let (listener, address) = listen(1, TIMEOUT);
     let stop = CancellationToken::new();
     tokio::spawn(
         listener
-            .behind(proxies)
+            .with_proxies(proxies)
             .accept(TaskTracker::new(), stop.clone(), serve),
     );
     let _stop = stop.drop_guard();
@@ -223,7 +225,7 @@ async fn address_seen(proxies: Proxies, parts: &[&[u8]]) -> Option<String> {
     }
     stream.write_all(&[*last, request].concat()).await.ok()?;
     let mut response = String::new();
-    let read = timeout(LIMIT, stream.read_to_string(&mut response)).await;
+    let read = timeout(TIMEOUT, stream.read_to_string(&mut response)).await;
     read.expect("a response in time").ok()?;
     let (head, body) = response.split_once("\r\n\r\n")?;
     head.contains(" 200 ").then(|| body.to_owned())
@@ -235,21 +237,27 @@ const PROXY_V2: &[u8] =
     b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x10\xc0\0\x02\x01\xc0\0\x02\x02\x12\x67\x01\xbb\x04\0\x01\0";
 
 #[tokio::test]
-async fn a_trusted_proxy_reports_the_client_address() {
+async fn trusted_proxy_reports_client_address() {
     let tcp = || proxies("127.0.0.0/8", Forwarding::ProxyProtocol);
     for header in [PROXY_V1, PROXY_V2] {
-        assert_eq!(address_seen(tcp(), &[header]).await.unwrap(), "192.0.2.1");
+        assert_eq!(
+            observed_address(tcp(), &[header]).await.unwrap(),
+            "192.0.2.1"
+        );
         let bytes: Vec<&[u8]> = header.chunks(1).collect();
-        assert_eq!(address_seen(tcp(), &bytes).await.unwrap(), "192.0.2.1");
+        assert_eq!(observed_address(tcp(), &bytes).await.unwrap(), "192.0.2.1");
     }
-    let health_check = address_seen(tcp(), &[b"PROXY UNKNOWN\r\n"]).await;
+    let health_check = observed_address(tcp(), &[b"PROXY UNKNOWN\r\n"]).await;
     assert_eq!(health_check.unwrap(), "127.0.0.1");
     let http = proxies("127.0.0.0/8", Forwarding::XForwardedFor);
-    assert_eq!(address_seen(http, &[b""]).await.unwrap(), "198.51.100.1");
+    assert_eq!(
+        observed_address(http, &[b""]).await.unwrap(),
+        "198.51.100.1"
+    );
 }
 
 #[tokio::test]
-async fn only_the_configured_header_of_a_trusted_proxy_counts() {
+async fn accepts_only_configured_header_from_trusted_proxy() {
     let (tcp, http) = (Forwarding::ProxyProtocol, Forwarding::XForwardedFor);
     for (trusted, forwarding, sent, expected) in [
         ("10.0.0.0/8", tcp, &[&b""[..]][..], Some("127.0.0.1")),
@@ -260,9 +268,9 @@ async fn only_the_configured_header_of_a_trusted_proxy_counts() {
         ("127.0.0.0/8", tcp, &[b""], None),
         ("127.0.0.0/8", tcp, &[PROXY_V2, PROXY_V1], None),
     ] {
-        let seen = address_seen(proxies(trusted, forwarding), sent).await;
+        let observed = observed_address(proxies(trusted, forwarding), sent).await;
         assert_eq!(
-            seen.as_deref(),
+            observed.as_deref(),
             expected,
             "{trusted} {forwarding:?} {sent:?}"
         );
@@ -272,14 +280,14 @@ async fn only_the_configured_header_of_a_trusted_proxy_counts() {
 /// Goal: a client that floods a port through a proxy loses its own connections, not older ones of
 /// other clients.
 #[tokio::test]
-async fn a_flood_through_a_proxy_evicts_only_its_own_connections() {
-    let (listener, address) = listen(3, LIMIT);
-    let _serving = serve(listener.behind(proxies("127.0.0.0/8", Forwarding::ProxyProtocol)));
+async fn proxied_flood_evicts_only_its_own_connections() {
+    let (listener, address) = listen(3, TIMEOUT);
+    let _serving = serve(listener.with_proxies(proxies("127.0.0.0/8", Forwarding::ProxyProtocol)));
     let connect_from = async |client: &str| {
         let mut stream = connect(address).await;
         let header = format!("PROXY TCP4 {client} 192.0.2.9 4711 443\r\n");
         stream.write_all(header.as_bytes()).await.unwrap();
-        say(&mut stream, b'a').await;
+        round_trip(&mut stream, b'a').await;
         stream
     };
     let mut bystander = connect_from("192.0.2.1").await;
@@ -288,8 +296,8 @@ async fn a_flood_through_a_proxy_evicts_only_its_own_connections() {
         connect_from("192.0.2.2").await,
         connect_from("192.0.2.2").await,
     );
-    say(&mut bystander, b'x').await;
-    is_closed(first).await;
+    round_trip(&mut bystander, b'x').await;
+    assert_closed(first).await;
 }
 
 /// Goal: clients on one connection of an HTTP proxy share neither a login nor a quota. Method:
@@ -302,10 +310,10 @@ async fn clients_on_one_proxy_connection_are_limited_separately() {
 
     let routes = axum::Router::new().fallback(async |request: Request| {
         if request.uri().path() == "/login" {
-            Connection::of(request.extensions()).has_logged_in();
+            Connection::from_extensions(request.extensions()).record_login();
         }
     });
-    let (listener, _) = listen(1, LIMIT);
+    let (listener, _) = listen(1, TIMEOUT);
     let mut permit = listener
         .admission
         .admit([10, 0, 0, 1].into())
@@ -313,8 +321,8 @@ async fn clients_on_one_proxy_connection_are_limited_separately() {
         .unwrap();
     let proxies = proxies("10.0.0.0/8", Forwarding::XForwardedFor);
     permit.clients = Clients::Forwarded(proxies, Mutex::default());
-    let service = requests(routes.into(), Arc::new(permit), None);
-    let quota = STRANGERS_REQUESTS_MAX as usize;
+    let service = request_service(routes.into(), Arc::new(permit), None);
+    let quota = UNAUTHENTICATED_REQUESTS_MAX as usize;
     let mut open = Vec::new();
     for (client, path, expected) in [
         ("192.0.2.1", "/login", 2 * quota),

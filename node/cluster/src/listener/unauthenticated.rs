@@ -23,39 +23,39 @@ pub(super) const NETWORK_BITS: u32 = 64;
 const IDLE_MAX: Duration = Duration::from_secs(300);
 
 /// The number of a network's connections, the one to close first, and the network.
-type Size = (usize, Reverse<(bool, u64)>, IpAddr);
+type NetworkRank = (usize, Reverse<(bool, u64)>, IpAddr);
 
 /// All anonymous connections of one port.
 #[derive(Debug, Default)]
-pub(super) struct Anonymous {
+pub(super) struct ConnectionTracker {
     connections: BTreeMap<u64, Connection>,
     /// The pinned connections with their numbers of pins. They are not in the other tables.
     pinned: BTreeMap<u64, (u32, Connection)>,
     /// The connections of each network: whether each has made a valid request, and its id. Ids rise with time.
     networks: BTreeMap<IpAddr, BTreeSet<(bool, u64)>>,
     /// The networks by their number of connections.
-    sizes: BTreeSet<Size>,
+    ranking: BTreeSet<NetworkRank>,
 }
 
 #[derive(Debug)]
 struct Connection {
     network: IpAddr,
     /// When it was accepted, or made its last valid request.
-    since: Instant,
-    has_asked: bool,
+    last_active: Instant,
+    has_made_request: bool,
     /// Set as soon as the task is spawned.
     task: Option<AbortHandle>,
 }
 
-impl Anonymous {
-    pub(super) fn insert(&mut self, id: u64, address: IpAddr, since: Instant) {
+impl ConnectionTracker {
+    pub(super) fn insert(&mut self, id: u64, address: IpAddr, accepted_at: Instant) {
         let connection = Connection {
             network: network_of(address, NETWORK_BITS),
-            since,
-            has_asked: false,
+            last_active: accepted_at,
+            has_made_request: false,
             task: None,
         };
-        self.change_network(connection.network, |ids| ids.insert((false, id)));
+        self.update_network(connection.network, |ids| ids.insert((false, id)));
         self.connections.insert(id, connection);
     }
 
@@ -76,8 +76,8 @@ impl Anonymous {
     pub(super) fn unpin(&mut self, id: u64) {
         match self.pinned.remove(&id) {
             Some((1, mut connection)) => {
-                (connection.since, connection.has_asked) = (Instant::now(), true);
-                self.change_network(connection.network, |ids| ids.insert((true, id)));
+                (connection.last_active, connection.has_made_request) = (Instant::now(), true);
+                self.update_network(connection.network, |ids| ids.insert((true, id)));
                 self.connections.insert(id, connection);
             }
             Some((pins, connection)) => drop(self.pinned.insert(id, (pins - 1, connection))),
@@ -87,19 +87,19 @@ impl Anonymous {
 
     fn take(&mut self, id: u64) -> Option<Connection> {
         let connection = self.connections.remove(&id)?;
-        self.change_network(connection.network, |ids| {
-            ids.remove(&(connection.has_asked, id))
+        self.update_network(connection.network, |ids| {
+            ids.remove(&(connection.has_made_request, id))
         });
         Some(connection)
     }
 
-    pub(super) fn has_asked(&mut self, id: u64) {
+    pub(super) fn record_request(&mut self, id: u64) {
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.since = Instant::now();
-            let was = std::mem::replace(&mut connection.has_asked, true);
+            connection.last_active = Instant::now();
+            let had_made_request = std::mem::replace(&mut connection.has_made_request, true);
             let network = connection.network;
-            self.change_network(network, |ids| {
-                ids.remove(&(was, id)) && ids.insert((true, id))
+            self.update_network(network, |ids| {
+                ids.remove(&(had_made_request, id)) && ids.insert((true, id))
             });
         }
     }
@@ -108,14 +108,14 @@ impl Anonymous {
     pub(super) fn set_address(&mut self, id: u64, address: IpAddr) {
         if let Some(connection) = self.connections.get_mut(&id) {
             let network = network_of(address, NETWORK_BITS);
-            let former = std::mem::replace(&mut connection.network, network);
-            let key = (connection.has_asked, id);
-            self.change_network(former, |ids| ids.remove(&key));
-            self.change_network(network, |ids| ids.insert(key));
+            let previous = std::mem::replace(&mut connection.network, network);
+            let key = (connection.has_made_request, id);
+            self.update_network(previous, |ids| ids.remove(&key));
+            self.update_network(network, |ids| ids.insert(key));
         }
     }
 
-    pub(super) fn is_served_by(&mut self, id: u64, task: AbortHandle) {
+    pub(super) fn set_task(&mut self, id: u64, task: AbortHandle) {
         let pinned = self.pinned.get_mut(&id).map(|(_, connection)| connection);
         if let Some(connection) = self.connections.get_mut(&id).or(pinned) {
             connection.task = Some(task);
@@ -123,46 +123,46 @@ impl Anonymous {
     }
 
     /// The connection to close when there is no room.
-    pub(super) fn first_to_go(&self) -> Option<u64> {
-        let (_, Reverse((_, id)), _) = self.sizes.last()?;
+    pub(super) fn eviction_candidate(&self) -> Option<u64> {
+        let (_, Reverse((_, id)), _) = self.ranking.last()?;
         Some(*id)
     }
 
     /// The connections whose first valid request has not come within this time, or whose next one not within [`IDLE_MAX`].
-    pub(super) fn silent_for(&self, first_within: Duration) -> Vec<u64> {
-        let is_silent = |connection: &Connection| {
-            let within = if connection.has_asked {
+    pub(super) fn idle_connections(&self, first_request_timeout: Duration) -> Vec<u64> {
+        let is_idle = |connection: &Connection| {
+            let timeout = if connection.has_made_request {
                 IDLE_MAX
             } else {
-                first_within
+                first_request_timeout
             };
-            connection.since.elapsed() >= within
+            connection.last_active.elapsed() >= timeout
         };
-        let silent = self.connections.iter();
-        let silent = silent.filter(|(_, connection)| is_silent(connection));
-        silent.map(|(id, _)| *id).collect()
+        let idle = self.connections.iter();
+        let idle = idle.filter(|(_, connection)| is_idle(connection));
+        idle.map(|(id, _)| *id).collect()
     }
 
-    fn change_network<T>(
+    fn update_network<T>(
         &mut self,
         network: IpAddr,
-        change: impl FnOnce(&mut BTreeSet<(bool, u64)>) -> T,
+        update: impl FnOnce(&mut BTreeSet<(bool, u64)>) -> T,
     ) {
-        let size = |ids: &BTreeSet<(bool, u64)>| {
+        let rank = |ids: &BTreeSet<(bool, u64)>| {
             let first = ids.first()?;
             Some((ids.len(), Reverse(*first), network))
         };
         let ids = self.networks.entry(network).or_default();
-        let before = size(ids);
-        change(ids);
-        let after = size(ids);
+        let before = rank(ids);
+        update(ids);
+        let after = rank(ids);
         if after.is_none() {
             self.networks.remove(&network);
         }
         if let Some(before) = before {
-            self.sizes.remove(&before);
+            self.ranking.remove(&before);
         }
-        self.sizes.extend(after);
+        self.ranking.extend(after);
     }
 }
 
@@ -175,66 +175,70 @@ mod tests {
     }
 
     /// Removes all connections in the order in which they would be closed.
-    fn all_in_order(mut anonymous: Anonymous) -> Vec<u64> {
+    fn eviction_order(mut tracker: ConnectionTracker) -> Vec<u64> {
         std::iter::from_fn(|| {
-            let id = anonymous.first_to_go()?;
-            anonymous.remove(id);
+            let id = tracker.eviction_candidate()?;
+            tracker.remove(id);
             Some(id)
         })
         .collect()
     }
 
     #[tokio::test]
-    async fn the_network_with_the_most_connections_gives_one_up() {
-        let mut anonymous = Anonymous::default();
+    async fn evicts_from_network_with_most_connections() {
+        let mut tracker = ConnectionTracker::default();
         // Three addresses of one IPv6 network.
         let flood = ["2001:db8::1", "2001:db8::2", "2001:db8::3"];
         let others = ["192.0.2.1", "::ffff:192.0.2.2"];
         for (id, text) in (0..).zip(others.iter().chain(&flood)) {
-            anonymous.insert(id, address(text), Instant::now());
+            tracker.insert(id, address(text), Instant::now());
         }
-        let order = all_in_order(anonymous);
+        let order = eviction_order(tracker);
         assert_eq!(order[..2], [2, 3]);
     }
 
     #[tokio::test]
-    async fn silent_connections_go_first_then_the_oldest() {
-        let mut anonymous = Anonymous::default();
+    async fn evicts_silent_connections_first_then_oldest() {
+        let mut tracker = ConnectionTracker::default();
         for id in 0..4 {
-            anonymous.insert(id, address("192.0.2.1"), Instant::now());
+            tracker.insert(id, address("192.0.2.1"), Instant::now());
         }
-        anonymous.has_asked(0);
-        anonymous.has_asked(2);
-        assert_eq!(all_in_order(anonymous), [1, 3, 0, 2]);
+        tracker.record_request(0);
+        tracker.record_request(2);
+        assert_eq!(eviction_order(tracker), [1, 3, 0, 2]);
     }
 
     /// Regression: between networks of the same size, the one with the highest address lost a connection, for instance
     /// a health probe's.
     #[tokio::test]
-    async fn between_networks_of_one_size_the_silent_connection_goes() {
-        let mut anonymous = Anonymous::default();
+    async fn evicts_silent_connection_when_networks_tie() {
+        let mut tracker = ConnectionTracker::default();
         for (id, text) in (0..).zip(["fd00::1", "192.0.2.1", "192.0.2.2"]) {
-            anonymous.insert(id, address(text), Instant::now());
+            tracker.insert(id, address(text), Instant::now());
         }
-        anonymous.has_asked(0);
-        assert_eq!(all_in_order(anonymous), [1, 2, 0]);
+        tracker.record_request(0);
+        assert_eq!(eviction_order(tracker), [1, 2, 0]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_is_silent_until_it_asks() {
-        const TIME: Duration = Duration::from_secs(10);
-        let mut anonymous = Anonymous::default();
-        anonymous.insert(0, address("192.0.2.1"), Instant::now());
-        anonymous.insert(1, address("192.0.2.1"), Instant::now());
-        anonymous.has_asked(0);
-        tokio::time::advance(TIME / 2).await;
-        anonymous.insert(2, address("192.0.2.1"), Instant::now());
-        assert_eq!(anonymous.silent_for(TIME), [0; 0]);
-        tokio::time::advance(TIME / 2).await;
-        assert_eq!(anonymous.silent_for(TIME), [1]);
-        anonymous.has_asked(1);
-        anonymous.has_asked(2);
-        tokio::time::advance(IDLE_MAX - TIME).await;
-        assert_eq!(anonymous.silent_for(TIME), [0], "it asks for nothing more");
+    async fn valid_request_resets_idle_timeout() {
+        const TIMEOUT: Duration = Duration::from_secs(10);
+        let mut tracker = ConnectionTracker::default();
+        tracker.insert(0, address("192.0.2.1"), Instant::now());
+        tracker.insert(1, address("192.0.2.1"), Instant::now());
+        tracker.record_request(0);
+        tokio::time::advance(TIMEOUT / 2).await;
+        tracker.insert(2, address("192.0.2.1"), Instant::now());
+        assert_eq!(tracker.idle_connections(TIMEOUT), [0; 0]);
+        tokio::time::advance(TIMEOUT / 2).await;
+        assert_eq!(tracker.idle_connections(TIMEOUT), [1]);
+        tracker.record_request(1);
+        tracker.record_request(2);
+        tokio::time::advance(IDLE_MAX - TIMEOUT).await;
+        assert_eq!(
+            tracker.idle_connections(TIMEOUT),
+            [0],
+            "it asks for nothing more"
+        );
     }
 }

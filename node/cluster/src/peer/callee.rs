@@ -11,8 +11,8 @@ use roost_base::metrics;
 use roost_base::types::NodeId;
 use roost_proto::peer::failure::Reason;
 use roost_proto::peer::message::Message as Kind;
-use roost_proto::peer::request::Request as Asked;
-use roost_proto::peer::response::Response as Answer;
+use roost_proto::peer::request::Request as RequestKind;
+use roost_proto::peer::response::Response as ResponseKind;
 use roost_proto::peer::{Call, Detach, Failure, Frame, Push, Reply, Response};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +38,7 @@ pub(super) struct Callee {
     /// Attachments that are not answered yet. The value is true once the caller has detached.
     attaching: Arc<Mutex<BTreeMap<u64, bool>>>,
     closed: CancellationToken,
-    served: ::metrics::Gauge,
+    served_calls: ::metrics::Gauge,
 }
 
 impl Callee {
@@ -48,25 +48,25 @@ impl Callee {
         lane: Lane,
         link: LinkId,
         service: Arc<dyn Service>,
-        bounds: &LinkLimits,
+        limits: &LinkLimits,
         closed: CancellationToken,
     ) -> (Self, FrameQueue) {
         // Bounded by `open_calls_max`: a reply holds its call's permit until it is sent. A rejection for too many
         // calls has no permit here, but its caller holds one.
         let (outgoing, queue) = mpsc::unbounded_channel();
         // Bounded by the windows of the link's attachments, as many as each shard takes.
-        let (pushes, pushed) = mpsc::unbounded_channel();
-        let frames = FrameQueue::new(queue, pushed, closed.clone(), bounds);
+        let (pushes, push_receiver) = mpsc::unbounded_channel();
+        let frames = FrameQueue::new(queue, push_receiver, closed.clone(), limits);
         let callee = Self {
             from,
             link,
             service,
             outgoing,
             pushes,
-            credits: Credits::new(bounds.open_calls_max),
+            credits: Credits::new(limits.open_calls_max),
             attaching: Arc::default(),
             closed,
-            served: metrics::SERVED_CALLS.of(lane.as_str()),
+            served_calls: metrics::SERVED_CALLS.of(lane.as_str()),
         };
         (callee, frames)
     }
@@ -74,19 +74,19 @@ impl Callee {
     /// Handles the caller's frames until its stream ends or the link closes.
     pub(super) async fn run(self, mut frames: impl Stream<Item = Frame> + Unpin) {
         while let Some(Some(frame)) = self.closed.run_until_cancelled(frames.next()).await {
-            self.receive(frame);
+            self.handle_frame(frame);
         }
         self.closed.cancel();
         self.service.link_closed(self.link);
     }
 
     /// Never waits: calls run in spawned tasks.
-    fn receive(&self, frame: Frame) {
+    fn handle_frame(&self, frame: Frame) {
         for message in frame.messages {
             match message.message {
-                Some(Kind::Call(call)) => self.receive_call(call),
+                Some(Kind::Call(call)) => self.handle_call(call),
                 Some(Kind::Grant(grant)) => self.service.grant(self.link, grant),
-                Some(Kind::Detach(detach)) => self.receive_detach(detach),
+                Some(Kind::Detach(detach)) => self.handle_detach(detach),
                 _ => {
                     tracing::debug!(node = %self.from, "the calling node sent a message that only the called node may send")
                 }
@@ -94,30 +94,30 @@ impl Callee {
         }
     }
 
-    fn receive_call(&self, call: Call) {
+    fn handle_call(&self, call: Call) {
         let request = call.request.unwrap_or_default();
-        let Some(credit) = self.credits.take(&request) else {
+        let Some(credit) = self.credits.try_acquire(&request) else {
             // Bounded too: the caller holds a permit for this call.
-            return self.reply(call.id, overloaded(), Credit::Covered);
+            return self.reply(call.id, overloaded(), Credit::NoPermit);
         };
         let deadline = Duration::from_millis(call.deadline_ms.into()).min(DEADLINE_MAX);
         match request.request {
-            Some(Asked::Attach(attach)) => {
-                let number = attach.attachment;
-                self.attaching.lock().insert(number, false);
+            Some(RequestKind::Attach(attach)) => {
+                let attachment_id = attach.attachment;
+                self.attaching.lock().insert(attachment_id, false);
                 let pushes = self.pushes.clone();
                 let response = self.service.attach(self.from, self.link, pushes, attach);
                 let callee = self.clone();
                 tokio::spawn(async move {
-                    callee.answer(call.id, deadline, response, credit).await;
-                    callee.settle_attachment(number);
+                    callee.respond(call.id, deadline, response, credit).await;
+                    callee.finish_attach(attachment_id);
                 });
             }
             Some(_) => {
                 let response = self.service.call(self.from, request);
                 let callee = self.clone();
                 tokio::spawn(
-                    async move { callee.answer(call.id, deadline, response, credit).await },
+                    async move { callee.respond(call.id, deadline, response, credit).await },
                 );
             }
             None => self.reply(
@@ -132,20 +132,20 @@ impl Callee {
     }
 
     /// Sends the answer, or nothing after the deadline, because the caller has stopped waiting.
-    async fn answer(
+    async fn respond(
         &self,
         id: u64,
         deadline: Duration,
-        reply: BoxFuture<'static, Response>,
+        handler: BoxFuture<'static, Response>,
         credit: Permit,
     ) {
-        let _served = GaugeGuard::new(&self.served);
-        if let Ok(response) = tokio::time::timeout(deadline, reply).await {
+        let _served = GaugeGuard::new(&self.served_calls);
+        if let Ok(response) = tokio::time::timeout(deadline, handler).await {
             self.reply(id, response, Credit::Reply(credit));
         }
     }
 
-    fn receive_detach(&self, detach: Detach) {
+    fn handle_detach(&self, detach: Detach) {
         if let Some(detached) = self.attaching.lock().get_mut(&detach.attachment) {
             *detached = true;
             return;
@@ -154,11 +154,19 @@ impl Callee {
     }
 
     /// Ends a new attachment if the caller detached or the link closed while it was being made.
-    fn settle_attachment(&self, number: u64) {
-        let detached = self.attaching.lock().remove(&number).unwrap_or(false);
+    fn finish_attach(&self, attachment_id: u64) {
+        let detached = self
+            .attaching
+            .lock()
+            .remove(&attachment_id)
+            .unwrap_or(false);
         if detached || self.closed.is_cancelled() {
-            self.service
-                .detach(self.link, Detach { attachment: number });
+            self.service.detach(
+                self.link,
+                Detach {
+                    attachment: attachment_id,
+                },
+            );
         }
     }
 
@@ -183,7 +191,7 @@ impl Callee {
 
 fn overloaded() -> Response {
     let mut response = failure(Reason::Overloaded, "too many calls are open on this link");
-    if let Some(Answer::Failure(failure)) = &mut response.response {
+    if let Some(ResponseKind::Failure(failure)) = &mut response.response {
         failure.retry_after_ms = OVERLOADED_RETRY_MS;
     }
     response
@@ -191,7 +199,7 @@ fn overloaded() -> Response {
 
 fn failure(reason: Reason, message: &str) -> Response {
     Response {
-        response: Some(Answer::Failure(Failure {
+        response: Some(ResponseKind::Failure(Failure {
             reason: reason.into(),
             message: message.to_owned(),
             ..Failure::default()

@@ -23,15 +23,15 @@ pub(super) struct Caller {
     node: NodeId,
     outgoing: mpsc::UnboundedSender<QueuedMessage>,
     /// `None` once the link has closed, so that no call or attachment is added after the close has ended all of them.
-    open: Mutex<Option<Exchanges>>,
+    open: Mutex<Option<InFlight>>,
     closed: CancellationToken,
     /// Grants and detaches that wait to be sent, over all links of the node.
-    waiting_grants: ::metrics::Gauge,
+    pending_grants: ::metrics::Gauge,
 }
 
 /// Open calls and attachments. The maps are ordered, so that a closing link ends them in the same order every time.
 #[derive(Debug, Default)]
-struct Exchanges {
+struct InFlight {
     calls: BTreeMap<u64, oneshot::Sender<Response>>,
     attachments: BTreeMap<u64, PushSink>,
 }
@@ -40,7 +40,7 @@ impl Caller {
     /// A link to `node`, and the frames to send. `closed` ends both.
     pub(super) fn new(
         node: NodeId,
-        bounds: &LinkLimits,
+        limits: &LinkLimits,
         closed: CancellationToken,
     ) -> (Arc<Self>, FrameQueue) {
         // Bounded by `open_calls_max`, because each call holds a permit. Grants and detaches are bounded by the
@@ -48,13 +48,13 @@ impl Caller {
         let (outgoing, queue) = mpsc::unbounded_channel();
         // Bounded by 0: only the serving side pushes.
         let (_, pushes) = mpsc::unbounded_channel();
-        let frames = FrameQueue::new(queue, pushes, closed.clone(), bounds);
+        let frames = FrameQueue::new(queue, pushes, closed.clone(), limits);
         let caller = Self {
             node,
             outgoing,
-            open: Mutex::new(Some(Exchanges::default())),
+            open: Mutex::new(Some(InFlight::default())),
             closed,
-            waiting_grants: metrics::WAITING_GRANTS.handle(),
+            pending_grants: metrics::PENDING_GRANTS.handle(),
         };
         (Arc::new(caller), frames)
     }
@@ -75,13 +75,13 @@ impl Caller {
         if encoded_len(&call) > MESSAGE_BYTES_MAX {
             return Err(Error::TooLarge(self.node));
         }
-        let (reply, answered) = oneshot::channel();
+        let (reply, response_receiver) = oneshot::channel();
         // The message is sent only while this `Arc` lives. It is dropped with this future, so a caller that stops
         // waiting also cancels the message.
         let credit = Arc::new(credit);
         let _open_call = self.open_call(id, reply)?;
         self.send(call, Credit::Call(Arc::clone(&credit)));
-        match tokio::time::timeout(deadline, answered).await {
+        match tokio::time::timeout(deadline, response_receiver).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(_)) => Err(Error::Unreachable(self.node)),
             Err(_) => Err(Error::TimedOut(self.node)),
@@ -92,22 +92,24 @@ impl Caller {
     /// [`OpenAttachment::keep`] was called.
     pub(super) fn open_attachment(
         self: &Arc<Self>,
-        number: u64,
+        attachment_id: u64,
         pushes: PushSink,
     ) -> Result<OpenAttachment, Error> {
         let mut open = self.open.lock();
         let open = open.as_mut().ok_or(Error::Unreachable(self.node))?;
-        open.attachments.insert(number, pushes);
+        open.attachments.insert(attachment_id, pushes);
         Ok(OpenAttachment {
             caller: Some(Arc::clone(self)),
-            number,
+            attachment_id,
         })
     }
 
     /// Ends an attachment here and tells the other side.
-    pub(super) fn detach(&self, number: u64) {
-        self.forget_attachment(number);
-        self.send_counted(Kind::Detach(Detach { attachment: number }));
+    pub(super) fn detach(&self, attachment_id: u64) {
+        self.remove_attachment(attachment_id);
+        self.send_counted(Kind::Detach(Detach {
+            attachment: attachment_id,
+        }));
     }
 
     /// Allows the other side to send more pushes.
@@ -116,7 +118,7 @@ impl Caller {
     }
 
     fn send_counted(&self, message: Kind) {
-        let counted = GaugeGuard::new(&self.waiting_grants);
+        let counted = GaugeGuard::new(&self.pending_grants);
         self.send(message, Credit::Counted(counted));
     }
 
@@ -126,11 +128,11 @@ impl Caller {
     }
 
     /// Handles a frame from the other side. Never waits.
-    pub(super) fn receive(&self, frame: Frame) {
+    pub(super) fn handle_frame(&self, frame: Frame) {
         for message in frame.messages {
             match message.message {
-                Some(Kind::Reply(reply)) => self.receive_reply(reply),
-                Some(Kind::Push(push)) => self.receive_push(push),
+                Some(Kind::Reply(reply)) => self.handle_reply(reply),
+                Some(Kind::Push(push)) => self.handle_push(push),
                 _ => {
                     tracing::debug!(node = %self.node, "the called node sent a message that only the calling node may send")
                 }
@@ -156,7 +158,7 @@ impl Caller {
         Ok(OpenCall { caller: self, id })
     }
 
-    fn receive_reply(&self, reply: Reply) {
+    fn handle_reply(&self, reply: Reply) {
         let call = self.with_open(|open| open.calls.remove(&reply.id));
         match call {
             Some(call) => {
@@ -167,27 +169,28 @@ impl Caller {
         }
     }
 
-    fn receive_push(&self, push: Push) {
-        let number = push.attachment;
+    fn handle_push(&self, push: Push) {
+        let attachment_id = push.attachment;
         let is_last = matches!(push.push, Some(PushKind::Ended(_)));
         // A late push of an attachment that has ended is dropped.
-        let Some(sink) = self.with_open(|open| open.attachments.get(&number).cloned()) else {
+        let Some(sink) = self.with_open(|open| open.attachments.get(&attachment_id).cloned())
+        else {
             return;
         };
         if sink.unbounded_send(push).is_err() {
-            self.detach(number);
+            self.detach(attachment_id);
         } else if is_last {
-            self.forget_attachment(number);
+            self.remove_attachment(attachment_id);
         }
     }
 
-    fn forget_attachment(&self, number: u64) {
-        drop(self.with_open(|open| open.attachments.remove(&number)));
+    fn remove_attachment(&self, attachment_id: u64) {
+        drop(self.with_open(|open| open.attachments.remove(&attachment_id)));
     }
 
     /// Runs `look` under the lock. Its result is returned, so that the caller drops it outside the lock.
-    fn with_open<T>(&self, look: impl FnOnce(&mut Exchanges) -> Option<T>) -> Option<T> {
-        self.open.lock().as_mut().and_then(look)
+    fn with_open<T>(&self, operation: impl FnOnce(&mut InFlight) -> Option<T>) -> Option<T> {
+        self.open.lock().as_mut().and_then(operation)
     }
 }
 
@@ -206,7 +209,7 @@ impl Drop for OpenCall<'_> {
 /// An attachment that is ended on drop, because its caller stopped waiting or the node rejected it.
 pub(super) struct OpenAttachment {
     caller: Option<Arc<Caller>>,
-    number: u64,
+    attachment_id: u64,
 }
 
 impl OpenAttachment {
@@ -219,7 +222,7 @@ impl OpenAttachment {
 impl Drop for OpenAttachment {
     fn drop(&mut self) {
         if let Some(caller) = self.caller.take() {
-            caller.detach(self.number);
+            caller.detach(self.attachment_id);
         }
     }
 }

@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use roost_proto::peer::Request;
-use roost_proto::peer::request::Request as Asked;
+use roost_proto::peer::request::Request as RequestKind;
 
 /// The calls of one link.
 #[derive(Debug)]
 pub(super) struct Credits {
     max: usize,
     requests_max: usize,
-    open: Mutex<Usage>,
+    usage: Mutex<Usage>,
 }
 
 #[derive(Debug, Default)]
@@ -41,30 +41,30 @@ impl Credits {
         Arc::new(Self {
             max,
             requests_max: max - max / 8,
-            open: Mutex::default(),
+            usage: Mutex::default(),
         })
     }
 
     /// Returns a permit for this request, or `None` at the bound.
-    pub(super) fn take(self: &Arc<Self>, request: &Request) -> Option<Permit> {
+    pub(super) fn try_acquire(self: &Arc<Self>, request: &Request) -> Option<Permit> {
         let shard = match &request.request {
-            Some(Asked::Shard(request)) => Some(request.shard),
-            Some(Asked::Attach(request)) => Some(request.shard),
+            Some(RequestKind::Shard(request)) => Some(request.shard),
+            Some(RequestKind::Attach(request)) => Some(request.shard),
             _ => None,
         };
-        let mut open = self.open.lock();
-        if open.calls >= self.max {
+        let mut usage = self.usage.lock();
+        if usage.calls >= self.max {
             return None;
         }
         if let Some(shard) = shard {
-            let own = open.shards.get(&shard).copied().unwrap_or(0);
-            if own >= self.requests_max - open.requests {
+            let shard_requests = usage.shards.get(&shard).copied().unwrap_or(0);
+            if shard_requests >= self.requests_max - usage.requests {
                 return None;
             }
-            open.shards.insert(shard, own + 1);
-            open.requests += 1;
+            usage.shards.insert(shard, shard_requests + 1);
+            usage.requests += 1;
         }
-        open.calls += 1;
+        usage.calls += 1;
         Some(Permit {
             credits: Arc::clone(self),
             shard,
@@ -74,16 +74,16 @@ impl Credits {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut open = self.credits.open.lock();
-        open.calls -= 1;
+        let mut usage = self.credits.usage.lock();
+        usage.calls -= 1;
         let Some(shard) = self.shard else {
             return;
         };
-        open.requests -= 1;
-        if let Some(own) = open.shards.get_mut(&shard) {
-            *own -= 1;
-            if *own == 0 {
-                open.shards.remove(&shard);
+        usage.requests -= 1;
+        if let Some(shard_requests) = usage.shards.get_mut(&shard) {
+            *shard_requests -= 1;
+            if *shard_requests == 0 {
+                usage.shards.remove(&shard);
             }
         }
     }

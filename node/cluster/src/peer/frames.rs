@@ -37,7 +37,7 @@ pub(super) enum Credit {
     /// The called node's permit, held from the call's arrival until its answer is sent.
     Reply(#[allow(dead_code, reason = "held for its drop")] Permit),
     /// No permit: bounded by the message that it answers, or by the session's window.
-    Covered,
+    NoPermit,
     /// Like [`Credit::Covered`], and counted in a gauge.
     Counted(#[allow(dead_code, reason = "held for its drop")] GaugeGuard),
 }
@@ -72,7 +72,7 @@ pub struct FrameQueue {
     pushes: mpsc::UnboundedReceiver<Push>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Messages taken from the queues and not yet in a frame: at most twice `messages_max`.
-    taken: VecDeque<QueuedMessage>,
+    buffered: VecDeque<QueuedMessage>,
     /// Whether other tasks were allowed to run since the first message came.
     has_yielded: bool,
     messages_max: usize,
@@ -86,28 +86,28 @@ impl FrameQueue {
         queue: mpsc::UnboundedReceiver<QueuedMessage>,
         pushes: mpsc::UnboundedReceiver<Push>,
         closed: CancellationToken,
-        bounds: &LinkLimits,
+        limits: &LinkLimits,
     ) -> Self {
         Self {
             queue,
             pushes,
             closed: Box::pin(closed.cancelled_owned()),
-            taken: VecDeque::new(),
+            buffered: VecDeque::new(),
             has_yielded: false,
-            messages_max: bounds.frame_messages_max,
-            bytes_max: bounds.frame_bytes_max,
+            messages_max: limits.frame_messages_max,
+            bytes_max: limits.frame_bytes_max,
             messages: metrics::FRAME_MESSAGES.handle(),
             bytes: metrics::FRAME_BYTES.handle(),
         }
     }
 
     /// Takes the waiting messages. Returns true if there are any, false when no more will come.
-    fn poll_take(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        let mut waiting = Vec::new();
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        let mut queued = Vec::new();
         let mut pushes = Vec::new();
         let queue = self
             .queue
-            .poll_recv_many(cx, &mut waiting, self.messages_max);
+            .poll_recv_many(cx, &mut queued, self.messages_max);
         // Both queues are polled each time, so that neither starves the other. The stream ends with `queue`; a closed
         // `pushes` does not end it.
         let _ = self
@@ -115,34 +115,34 @@ impl FrameQueue {
             .poll_recv_many(cx, &mut pushes, self.messages_max);
         let pushes = pushes.into_iter().map(|push| QueuedMessage {
             message: Kind::Push(push),
-            credit: Credit::Covered,
+            credit: Credit::NoPermit,
         });
-        self.taken.extend(waiting);
-        self.taken.extend(pushes);
+        self.buffered.extend(queued);
+        self.buffered.extend(pushes);
         match queue {
-            _ if !self.taken.is_empty() => Poll::Ready(true),
+            _ if !self.buffered.is_empty() => Poll::Ready(true),
             Poll::Ready(_) => Poll::Ready(false),
             Poll::Pending => Poll::Pending,
         }
     }
 
     /// The next frame from the taken messages, or `None` if all of them were abandoned.
-    fn frame(&mut self) -> Option<Frame> {
+    fn build_frame(&mut self) -> Option<Frame> {
         let mut messages = Vec::new();
         let mut bytes = 0;
-        while let Some(waiting) = self.taken.pop_front() {
-            if waiting.is_abandoned() {
+        while let Some(queued) = self.buffered.pop_front() {
+            if queued.is_abandoned() {
                 continue;
             }
-            let length = encoded_len(&waiting.message);
+            let length = encoded_len(&queued.message);
             let is_full = messages.len() == self.messages_max || bytes + length > self.bytes_max;
             if is_full && !messages.is_empty() {
-                self.taken.push_front(waiting);
+                self.buffered.push_front(queued);
                 break;
             }
             bytes += length;
             messages.push(Message {
-                message: Some(waiting.message),
+                message: Some(queued.message),
             });
         }
         if messages.is_empty() {
@@ -163,7 +163,7 @@ impl Stream for FrameQueue {
             return Poll::Ready(None);
         }
         loop {
-            if this.taken.is_empty() && !ready!(this.poll_take(cx)) {
+            if this.buffered.is_empty() && !ready!(this.poll_fill(cx)) {
                 return Poll::Ready(None);
             }
             // Yield once, because other tasks may also have messages to send. Under load a frame then holds many
@@ -173,9 +173,9 @@ impl Stream for FrameQueue {
                 let _ = pin!(tokio::task::yield_now()).poll(cx);
                 return Poll::Pending;
             }
-            let _ = this.poll_take(cx);
+            let _ = this.poll_fill(cx);
             this.has_yielded = false;
-            if let Some(frame) = this.frame() {
+            if let Some(frame) = this.build_frame() {
                 return Poll::Ready(Some(frame));
             }
         }
@@ -185,7 +185,7 @@ impl Stream for FrameQueue {
 /// Size of a message within a frame in bytes, with its tag and length.
 pub(super) fn encoded_len(message: &Kind) -> usize {
     /// A tag and a length, for the message in its frame and for the kind in its message.
-    const AROUND: usize = 12;
+    const OVERHEAD_BYTES: usize = 12;
     let kind = match message {
         Kind::Call(call) => call.encoded_len(),
         Kind::Reply(reply) => reply.encoded_len(),
@@ -193,5 +193,5 @@ pub(super) fn encoded_len(message: &Kind) -> usize {
         Kind::Grant(grant) => grant.encoded_len(),
         Kind::Detach(detach) => detach.encoded_len(),
     };
-    kind + AROUND
+    kind + OVERHEAD_BYTES
 }

@@ -19,11 +19,14 @@ use super::{Lane, LinkId, LinkLimits, Service};
 /// When a message is larger in a frame than the sender of frames assumes.
 pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     for Message { message } in frame.messages.iter().cloned() {
-        let assumed = message.as_ref().map_or(usize::MAX, encoded_len);
-        let alone = Frame {
+        let estimated_len = message.as_ref().map_or(usize::MAX, encoded_len);
+        let single = Frame {
             messages: vec![Message { message }],
         };
-        assert!(alone.encoded_len() <= assumed, "the frame is too large");
+        assert!(
+            single.encoded_len() <= estimated_len,
+            "the frame is too large"
+        );
     }
     let (node, limits, closed) = (
         NodeId::default(),
@@ -34,20 +37,20 @@ pub async fn peer_frame(frame: Frame, service: Arc<dyn Service>) -> Vec<Frame> {
     // Bounded by the messages of the frame.
     let (pushes, _pushed) = futures::channel::mpsc::unbounded();
     let attachment = caller.open_attachment(1, pushes);
-    caller.receive(frame.clone());
+    caller.handle_frame(frame.clone());
     drop(attachment);
 
-    let link = LinkId(LinkId::FIRST_FROM_OTHERS);
+    let link = LinkId(LinkId::FIRST_REMOTE);
     let (callee, responses) = Callee::new(node, Lane::Traffic, link, service, &limits, closed);
     // The link stays open after the frame, until every task has had a turn.
-    let (end, ended) = futures::channel::oneshot::channel::<()>();
-    let frames = stream::iter([frame]).chain(stream::once(ended).filter_map(async |_| None));
+    let (close, close_signal) = futures::channel::oneshot::channel::<()>();
+    let frames = stream::iter([frame]).chain(stream::once(close_signal).filter_map(async |_| None));
     let running = tokio::spawn(callee.run(Box::pin(frames)));
     let collecting = tokio::spawn(responses.collect::<Vec<Frame>>());
     for _ in 0..4 {
         tokio::task::yield_now().await;
     }
-    drop(end);
+    drop(close);
     running.await.expect("no frame may end the task of a link");
     collecting.await.expect("no answer may end this task")
 }

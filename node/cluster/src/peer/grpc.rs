@@ -35,20 +35,20 @@ use tonic::{Request, Status};
 
 use super::{
     CONNECT_TIMEOUT, Dial, DialError, FrameQueue, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane,
-    MESSAGE_BYTES_MAX, OPEN_TIMEOUT, StoreAges,
+    MESSAGE_BYTES_MAX, OPEN_TIMEOUT, SyncCounts,
 };
 use crate::tls::cluster;
 
 /// Metadata that opens a stream: the cluster's id.
-pub const CLUSTER: &str = "roost-cluster";
+pub const CLUSTER_KEY: &str = "roost-cluster";
 /// Metadata that opens a stream: the sync count of the caller's store when its process opened it.
-pub const STORE: &str = "roost-store-bin";
+pub const STORE_KEY: &str = "roost-store-bin";
 /// Metadata that opens a stream: the last sync count that the caller knows of the wanted node's store.
-pub const REMEMBERED: &str = "roost-remembered-bin";
+pub const LAST_KNOWN_KEY: &str = "roost-remembered-bin";
 /// Metadata that opens a stream: the caller's [`versions::PEER_WIRE`].
-pub const VERSION: &str = "roost-wire-version";
+pub const VERSION_KEY: &str = "roost-wire-version";
 /// Metadata that opens a stream: the oldest and the newest feature level that the caller understands.
-pub const LEVELS: [&str; 2] = ["roost-feature-level-min", "roost-feature-level"];
+pub const LEVEL_KEYS: [&str; 2] = ["roost-feature-level-min", "roost-feature-level"];
 
 /// HTTP/2 flow-control window of a stream: eight frames of usual size, so that a long round trip does not slow down a busy link.
 pub(super) const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
@@ -61,9 +61,9 @@ pub struct Dialer {
     cluster_id: String,
     tls: Arc<ClientConfig>,
     resolve: Resolve,
-    ages: Arc<StoreAges>,
+    sync_counts: Arc<SyncCounts>,
     /// For each node and lane, the index of the address to try next. A failed attempt moves it to the node's next address.
-    failed: Mutex<BTreeMap<(NodeId, Lane), usize>>,
+    next_address: Mutex<BTreeMap<(NodeId, Lane), usize>>,
 }
 
 impl Dialer {
@@ -73,14 +73,14 @@ impl Dialer {
         cluster_id: String,
         tls: Arc<ClientConfig>,
         resolve: Resolve,
-        ages: Arc<StoreAges>,
+        sync_counts: Arc<SyncCounts>,
     ) -> Self {
         Self {
             cluster_id,
             tls,
             resolve,
-            ages,
-            failed: Mutex::default(),
+            sync_counts,
+            next_address: Mutex::default(),
         }
     }
 
@@ -91,17 +91,17 @@ impl Dialer {
         frames: FrameQueue,
     ) -> Result<BoxStream<'static, Frame>, DialError> {
         let addresses = (self.resolve)(node);
-        let failed = self.failed.lock().get(&(node, lane)).copied();
-        let next = failed.unwrap_or(0) % addresses.len().max(1);
+        let index = self.next_address.lock().get(&(node, lane)).copied();
+        let next = index.unwrap_or(0) % addresses.len().max(1);
         let address = addresses.get(next).ok_or(DialError::UnknownAddress)?;
-        let opened = self.open_in_time(address, node, lane, frames).await;
+        let opened = self.open_with_timeout(address, node, lane, frames).await;
         if opened.is_err() {
-            *self.failed.lock().entry((node, lane)).or_default() = next + 1;
+            *self.next_address.lock().entry((node, lane)).or_default() = next + 1;
         }
         opened
     }
 
-    async fn open_in_time(
+    async fn open_with_timeout(
         &self,
         address: &str,
         node: NodeId,
@@ -111,15 +111,15 @@ impl Dialer {
         let opening = self.open_at(address, node, lane, frames);
         match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
             Ok(Ok(stream)) => Ok(stream),
-            Ok(Err(FoundingError::Rejected { address, reason })) => {
+            Ok(Err(ConnectError::Rejected { address, reason })) => {
                 Err(DialError::Rejected { address, reason })
             }
-            Ok(Err(FoundingError::NoConnection { address, reason })) => {
+            Ok(Err(ConnectError::NoConnection { address, reason })) => {
                 Err(DialError::NoConnection { address, reason })
             }
-            Ok(Err(FoundingError::Stranger { address })) => Err(DialError::Rejected {
+            Ok(Err(ConnectError::TokenMismatch { address })) => Err(DialError::Rejected {
                 address,
-                reason: STRANGER.to_owned(),
+                reason: TOKEN_MISMATCH.to_owned(),
             }),
             Err(_) => Err(DialError::NoConnection {
                 address: address.to_owned(),
@@ -134,16 +134,16 @@ impl Dialer {
         node: NodeId,
         lane: Lane,
         frames: FrameQueue,
-    ) -> Result<BoxStream<'static, Frame>, FoundingError> {
+    ) -> Result<BoxStream<'static, Frame>, ConnectError> {
         let mut client = self.connect(address, node).await?;
-        let request = self.request(node, frames);
-        let answered = match lane {
+        let request = self.open_request(node, frames);
+        let response = match lane {
             Lane::Control => client.control(request).await,
             Lane::Traffic => client.traffic(request).await,
             Lane::Bulk => client.bulk(request).await,
         };
-        let frames = answered.map_err(rejected(address))?.into_inner();
-        let frames = frames.inspect_err(move |status| log_end(node, lane, status));
+        let frames = response.map_err(rejected(address))?.into_inner();
+        let frames = frames.inspect_err(move |status| log_link_closed(node, lane, status));
         // The connection closes when its client is dropped, so the stream owns the client.
         Ok(frames
             .scan(client, |_, frame| std::future::ready(frame.ok()))
@@ -155,7 +155,7 @@ impl Dialer {
         &self,
         address: &str,
         node: NodeId,
-    ) -> Result<PeerClient<Channel>, FoundingError> {
+    ) -> Result<PeerClient<Channel>, ConnectError> {
         let endpoint = endpoint(address)?
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
@@ -164,21 +164,21 @@ impl Dialer {
     }
 
     /// The request that opens a stream to the node `wanted`.
-    pub(super) fn request<S>(&self, wanted: NodeId, frames: S) -> Request<S> {
+    pub(super) fn open_request<S>(&self, target: NodeId, frames: S) -> Request<S> {
         let mut request = Request::new(frames);
         let metadata = request.metadata_mut();
         // The id is hexadecimal digits and dashes, so the conversion succeeds. The other node rejects any other id.
         if let Ok(cluster) = MetadataValue::try_from(&self.cluster_id) {
-            metadata.insert(CLUSTER, cluster);
+            metadata.insert(CLUSTER_KEY, cluster);
         }
-        for (key, age) in [
-            (STORE, self.ages.opened()),
-            (REMEMBERED, self.ages.remembered(wanted)),
+        for (key, sync_count) in [
+            (STORE_KEY, self.sync_counts.at_open()),
+            (LAST_KNOWN_KEY, self.sync_counts.last_known(target)),
         ] {
-            metadata.insert_bin(key, MetadataValue::from_bytes(&age.encode_to_vec()));
+            metadata.insert_bin(key, MetadataValue::from_bytes(&sync_count.encode_to_vec()));
         }
-        let [level_min, level] = LEVELS;
-        metadata.insert(VERSION, versions::PEER_WIRE.into());
+        let [level_min, level] = LEVEL_KEYS;
+        metadata.insert(VERSION_KEY, versions::PEER_WIRE_VERSION.into());
         metadata.insert(level_min, versions::FEATURE_LEVEL_MIN.into());
         metadata.insert(level, versions::feature_level().into());
         request
@@ -197,14 +197,15 @@ impl Dial for Dialer {
 }
 
 /// The reason when two nodes do not accept each other's certificates.
-const STRANGER: &str = "one of the two nodes does not accept the other's token (cluster.tokens)";
+const TOKEN_MISMATCH: &str =
+    "one of the two nodes does not accept the other's token (cluster.tokens)";
 
 /// Why an address gave no usable answer.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundingError {
+pub enum ConnectError {
     /// One of the two nodes does not accept the other's token.
-    #[error("{address}: {STRANGER}")]
-    Stranger {
+    #[error("{address}: {TOKEN_MISMATCH}")]
+    TokenMismatch {
         /// The address that was dialled.
         address: String,
     },
@@ -233,10 +234,10 @@ pub enum FoundingError {
 pub async fn introduce(
     tls: &Arc<ClientConfig>,
     address: &str,
-    limit: Duration,
+    timeout: Duration,
     introduction: Introduction,
-) -> Result<Introduction, FoundingError> {
-    within(address, limit, async {
+) -> Result<Introduction, ConnectError> {
+    with_timeout(address, timeout, async {
         let mut client = connect(&endpoint(address)?, tls, address, None).await?;
         let response = client.introduce(introduction).await;
         Ok(response.map_err(rejected(address))?.into_inner())
@@ -244,18 +245,18 @@ pub async fn introduce(
     .await
 }
 
-async fn within<T>(
+async fn with_timeout<T>(
     address: &str,
-    limit: Duration,
-    asking: impl Future<Output = Result<T, FoundingError>>,
-) -> Result<T, FoundingError> {
-    tokio::time::timeout(limit, asking)
+    timeout: Duration,
+    future: impl Future<Output = Result<T, ConnectError>>,
+) -> Result<T, ConnectError> {
+    tokio::time::timeout(timeout, future)
         .await
         .unwrap_or_else(|_| Err(no_connection(address, "no answer in time")))
 }
 
 /// The callers limit the time for the connection.
-fn endpoint(address: &str) -> Result<Endpoint, FoundingError> {
+fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| no_connection(address, error))?;
     Ok(endpoint
@@ -268,21 +269,21 @@ async fn connect(
     endpoint: &Endpoint,
     tls: &Arc<ClientConfig>,
     address: &str,
-    wanted: Option<NodeId>,
-) -> Result<PeerClient<Channel>, FoundingError> {
+    target: Option<NodeId>,
+) -> Result<PeerClient<Channel>, ConnectError> {
     let connector = Connector {
         tls: Arc::clone(tls).into(),
-        name: cluster::name(wanted),
+        name: cluster::server_name(target),
         address: address.into(),
     };
     let channel = endpoint.connect_with_connector(connector).await;
     let channel = channel.map_err(|error| {
-        if is_of_stranger(&error) {
-            FoundingError::Stranger {
+        if is_token_mismatch(&error) {
+            ConnectError::TokenMismatch {
                 address: address.to_owned(),
             }
         } else {
-            no_connection(address, with_sources(&error))
+            no_connection(address, format_with_sources(&error))
         }
     })?;
     Ok(PeerClient::new(channel)
@@ -325,7 +326,7 @@ impl Service<Uri> for Connector {
 }
 
 /// Whether one end rejected the other's certificate, but not because of the node that it names.
-fn is_of_stranger(error: &(dyn std::error::Error + 'static)) -> bool {
+fn is_token_mismatch(error: &(dyn std::error::Error + 'static)) -> bool {
     use AlertDescription::{BadCertificate, DecryptError, UnknownCA};
     use CertificateError::{NotValidForName, NotValidForNameContext};
     let mut causes = std::iter::successors(Some(error), |error| error.source());
@@ -345,34 +346,34 @@ fn is_of_stranger(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Logs the end of a link. A broken connection is normal; a frame that cannot be decoded, here or at the other node, is not.
-fn log_end(node: NodeId, lane: Lane, status: &Status) {
-    static MALFORMED: Throttle = Throttle::new();
+fn log_link_closed(node: NodeId, lane: Lane, status: &Status) {
+    static MALFORMED_LOG: Throttle = Throttle::new();
     let lane = lane.as_str();
     if !is_malformed(status) {
         tracing::debug!(%node, lane, %status, "link broke");
-    } else if let Some(links) = MALFORMED.count() {
+    } else if let Some(links) = MALFORMED_LOG.record() {
         let code = status.code();
         tracing::warn!(%node, lane, links, %code, "links ended because of a frame that cannot be decoded");
     }
 }
 
-fn no_connection(address: &str, reason: impl ToString) -> FoundingError {
-    FoundingError::NoConnection {
+fn no_connection(address: &str, reason: impl ToString) -> ConnectError {
+    ConnectError::NoConnection {
         address: address.to_owned(),
         reason: reason.to_string(),
     }
 }
 
-fn rejected(address: &str) -> impl Fn(Status) -> FoundingError {
+fn rejected(address: &str) -> impl Fn(Status) -> ConnectError {
     let address = address.to_owned();
-    move |status| FoundingError::Rejected {
+    move |status| ConnectError::Rejected {
         address: address.clone(),
         reason: status.message().to_owned(),
     }
 }
 
 /// The transport's message is only "transport error". The cause is in the error's sources.
-fn with_sources(error: &dyn std::error::Error) -> String {
+fn format_with_sources(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes
         .map(ToString::to_string)

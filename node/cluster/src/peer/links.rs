@@ -19,8 +19,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use roost_base::metrics;
 use roost_base::types::NodeId;
-use roost_proto::peer::request::Request as Asked;
-use roost_proto::peer::response::Response as Answer;
+use roost_proto::peer::request::Request as RequestKind;
+use roost_proto::peer::response::Response as ResponseKind;
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Failure, Frame, Grant, Request, Response,
 };
@@ -76,14 +76,14 @@ pub struct Links(Arc<Inner>);
 
 struct Inner {
     me: NodeId,
-    bounds: LinkLimits,
+    limits: LinkLimits,
     dial: Arc<dyn Dial>,
-    here: OnceLock<Arc<dyn Service>>,
+    local_service: OnceLock<Arc<dyn Service>>,
     /// One link for each node and lane that was ever called: at most three for each node of the cluster.
     links: Mutex<BTreeMap<(NodeId, Lane), Arc<Link>>>,
-    next_number: AtomicU64,
+    next_id: AtomicU64,
     /// See [`Peers::lost`].
-    lost: watch::Sender<BTreeSet<NodeId>>,
+    unreachable: watch::Sender<BTreeSet<NodeId>>,
     seed: u64,
     shutdown: CancellationToken,
 }
@@ -100,19 +100,19 @@ impl Links {
     #[must_use]
     pub fn new(
         me: NodeId,
-        bounds: LinkLimits,
+        limits: LinkLimits,
         dial: Arc<dyn Dial>,
         seed: u64,
         shutdown: CancellationToken,
     ) -> Self {
         Self(Arc::new(Inner {
             me,
-            bounds,
+            limits,
             dial,
-            here: OnceLock::new(),
+            local_service: OnceLock::new(),
             links: Mutex::default(),
-            next_number: AtomicU64::new(1),
-            lost: watch::Sender::default(),
+            next_id: AtomicU64::new(1),
+            unreachable: watch::Sender::default(),
             seed,
             shutdown,
         }))
@@ -120,17 +120,17 @@ impl Links {
 
     /// Sets the service that answers this node's calls to itself. Before this, such calls fail as
     /// [`Error::Unreachable`]. Only the first call has an effect.
-    pub fn serve_here(&self, service: Arc<dyn Service>) {
-        let _ = self.0.here.set(service);
+    pub fn set_local_service(&self, service: Arc<dyn Service>) {
+        let _ = self.0.local_service.set(service);
     }
 
     fn link(&self, node: NodeId, lane: Lane) -> Arc<Link> {
         let mut links = self.0.links.lock();
         let link = links.entry((node, lane)).or_insert_with(|| {
-            let (caller, frames) = self.0.prepare(node);
+            let (caller, frames) = self.0.new_caller(node);
             let link = Arc::new(Link {
                 open: Mutex::new(Some(Arc::clone(&caller))),
-                credits: Credits::new(self.0.bounds.open_calls_max),
+                credits: Credits::new(self.0.limits.open_calls_max),
                 open_calls: metrics::OPEN_CALLS.of(lane.as_str()),
             });
             let redialer = Redialer {
@@ -146,17 +146,17 @@ impl Links {
     }
 
     /// The open link, if there is one.
-    fn open(&self, node: NodeId, lane: Lane) -> Option<Arc<Caller>> {
+    fn open_caller(&self, node: NodeId, lane: Lane) -> Option<Arc<Caller>> {
         let links = self.0.links.lock();
         links.get(&(node, lane))?.open.lock().clone()
     }
 
-    fn number(&self) -> u64 {
-        self.0.next_number.fetch_add(1, Ordering::Relaxed)
+    fn allocate_id(&self) -> u64 {
+        self.0.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Calls this node's own service, within the bounds of a link.
-    async fn ask_here(
+    async fn call_local(
         &self,
         service: &dyn Service,
         lane: Lane,
@@ -165,7 +165,10 @@ impl Links {
     ) -> Result<Response, Error> {
         let me = self.0.me;
         let link = self.link(me, lane);
-        let _credit = link.credits.take(&request).ok_or(Error::Overloaded(me))?;
+        let _credit = link
+            .credits
+            .try_acquire(&request)
+            .ok_or(Error::Overloaded(me))?;
         let _open_call = GaugeGuard::new(&link.open_calls);
         let response = tokio::time::timeout(deadline, service.call(me, request));
         match self.0.shutdown.run_until_cancelled(response).await {
@@ -175,24 +178,24 @@ impl Links {
     }
 
     /// Calls a node over its link. `opened` runs on the link before the request is sent.
-    async fn ask<T>(
+    async fn call_over_link<T>(
         &self,
         node: NodeId,
         lane: Lane,
         deadline: Duration,
         request: Request,
-        opened: impl FnOnce(&Arc<Caller>) -> Result<T, Error> + Send,
+        setup: impl FnOnce(&Arc<Caller>) -> Result<T, Error> + Send,
     ) -> Result<(T, Response), Error> {
         let link = self.link(node, lane);
-        let credit = link.credits.take(&request);
+        let credit = link.credits.try_acquire(&request);
         let credit = credit.ok_or(Error::Overloaded(node))?;
         let _open_call = GaugeGuard::new(&link.open_calls);
         let caller = link.open.lock().clone().ok_or(Error::Unreachable(node))?;
-        let opened = opened(&caller)?;
+        let setup = setup(&caller)?;
         let response = caller
-            .call(self.number(), deadline, request, credit)
+            .call(self.allocate_id(), deadline, request, credit)
             .await?;
-        Ok((opened, response))
+        Ok((setup, response))
     }
 }
 
@@ -205,11 +208,16 @@ impl Peers for Links {
         request: Request,
     ) -> BoxFuture<'_, Result<Response, Error>> {
         Box::pin(async move {
-            let reply = match self.0.here.get().filter(|_| node == self.0.me) {
-                Some(here) => self.ask_here(here.as_ref(), lane, deadline, request).await,
+            let reply = match self.0.local_service.get().filter(|_| node == self.0.me) {
+                Some(service) => {
+                    self.call_local(service.as_ref(), lane, deadline, request)
+                        .await
+                }
                 None => {
-                    let asked = self.ask(node, lane, deadline, request, |_| Ok(())).await;
-                    asked.map(|((), response)| response)
+                    let result = self
+                        .call_over_link(node, lane, deadline, request, |_| Ok(()))
+                        .await;
+                    result.map(|((), response)| response)
                 }
             };
             reply.inspect_err(count_failure)
@@ -224,50 +232,50 @@ impl Peers for Links {
         pushes: PushSink,
     ) -> BoxFuture<'_, Result<(AttachmentId, AttachResponse), Error>> {
         Box::pin(async move {
-            let number = self.number();
-            request.attachment = number;
+            let attachment_id = self.allocate_id();
+            request.attachment = attachment_id;
             let request = Request {
-                request: Some(Asked::Attach(request)),
+                request: Some(RequestKind::Attach(request)),
             };
-            let asked = self
-                .ask(node, Lane::Traffic, deadline, request, |caller| {
-                    caller.open_attachment(number, pushes)
+            let result = self
+                .call_over_link(node, Lane::Traffic, deadline, request, |caller| {
+                    caller.open_attachment(attachment_id, pushes)
                 })
                 .await;
-            let (open, response) = asked.inspect_err(count_failure)?;
+            let (open, response) = result.inspect_err(count_failure)?;
             let response = match response.response {
-                Some(Answer::Attach(response)) => response,
-                Some(Answer::Failure(failure)) => return Err(Error::Failed(node, failure)),
+                Some(ResponseKind::Attach(response)) => response,
+                Some(ResponseKind::Failure(failure)) => return Err(Error::Failed(node, failure)),
                 _ => return Err(Error::Failed(node, Failure::default())),
             };
             if response.error.is_none() {
                 open.keep();
             }
-            Ok((AttachmentId(number), response))
+            Ok((AttachmentId(attachment_id), response))
         })
     }
 
     fn grant(&self, node: NodeId, grant: Grant) {
-        if let Some(caller) = self.open(node, Lane::Traffic) {
+        if let Some(caller) = self.open_caller(node, Lane::Traffic) {
             caller.grant(grant);
         }
     }
 
     fn detach(&self, node: NodeId, detach: Detach) {
-        if let Some(caller) = self.open(node, Lane::Traffic) {
+        if let Some(caller) = self.open_caller(node, Lane::Traffic) {
             caller.detach(detach.attachment);
         }
     }
 
-    fn lost(&self) -> watch::Receiver<BTreeSet<NodeId>> {
-        self.0.lost.subscribe()
+    fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.0.unreachable.subscribe()
     }
 }
 
 impl Inner {
     /// A link that is not dialled yet. Calls can already wait in it.
-    fn prepare(&self, node: NodeId) -> (Arc<Caller>, FrameQueue) {
-        Caller::new(node, &self.bounds, self.shutdown.child_token())
+    fn new_caller(&self, node: NodeId) -> (Arc<Caller>, FrameQueue) {
+        Caller::new(node, &self.limits, self.shutdown.child_token())
     }
 
     async fn dial(
@@ -280,12 +288,12 @@ impl Inner {
         if node != self.me {
             return self.dial.dial(node, lane, frames).await;
         }
-        let service = self.here.get().ok_or(DialError::UnknownAddress)?;
-        let (link, closed) = (LinkId::here(lane), self.shutdown.child_token());
-        let (callee, back) =
-            Callee::new(node, lane, link, Arc::clone(service), &self.bounds, closed);
+        let service = self.local_service.get().ok_or(DialError::UnknownAddress)?;
+        let (link, closed) = (LinkId::loopback(lane), self.shutdown.child_token());
+        let (callee, responses) =
+            Callee::new(node, lane, link, Arc::clone(service), &self.limits, closed);
         tokio::spawn(callee.run(frames));
-        Ok(back.boxed())
+        Ok(responses.boxed())
     }
 }
 
@@ -302,7 +310,7 @@ impl Redialer {
     async fn run(self, caller: Arc<Caller>, frames: FrameQueue) {
         let shutdown = self.inner.shutdown.clone();
         shutdown
-            .run_until_cancelled(self.keep(caller, frames))
+            .run_until_cancelled(self.maintain(caller, frames))
             .await;
         if let Some(caller) = self.publish(None) {
             caller.close();
@@ -310,18 +318,18 @@ impl Redialer {
     }
 
     /// Dials, reads until the link breaks, and dials again.
-    async fn keep(&self, mut caller: Arc<Caller>, mut frames: FrameQueue) {
+    async fn maintain(&self, mut caller: Arc<Caller>, mut frames: FrameQueue) {
         let mut backoff = Backoff::new(&self.inner, self.node, self.lane);
         loop {
             match self.inner.dial(self.node, self.lane, frames).await {
                 Ok(incoming) => {
-                    let opened = Instant::now();
-                    self.note(false);
+                    let opened_at = Instant::now();
+                    self.set_unreachable(false);
                     self.publish(Some(Arc::clone(&caller)));
                     self.read(&caller, incoming).await;
-                    if opened.elapsed() >= backoff.max() {
+                    if opened_at.elapsed() >= backoff.max() {
                         backoff.reset();
-                        let (next, next_frames) = self.inner.prepare(self.node);
+                        let (next, next_frames) = self.inner.new_caller(self.node);
                         // Publish the new link first, so that callers woken by the close find it.
                         self.publish(Some(Arc::clone(&next)));
                         caller.close();
@@ -332,7 +340,7 @@ impl Redialer {
                     self.publish(None);
                 }
                 Err(error) => {
-                    self.note(true);
+                    self.set_unreachable(true);
                     // Logged only once until an attempt succeeds.
                     if self.publish(None).is_some() {
                         let (node, lane) = (self.node, self.lane.as_str());
@@ -342,22 +350,22 @@ impl Redialer {
             }
             caller.close();
             backoff.wait().await;
-            (caller, frames) = self.inner.prepare(self.node);
+            (caller, frames) = self.inner.new_caller(self.node);
         }
     }
 
     async fn read(&self, caller: &Caller, mut incoming: BoxStream<'static, Frame>) {
         let _open_link = GaugeGuard::new(&metrics::LINKS.of(self.lane.as_str()));
         while let Some(frame) = incoming.next().await {
-            caller.receive(frame);
+            caller.handle_frame(frame);
         }
     }
 
     /// Notes whether the node is lost (see [`Peers::lost`]).
-    fn note(&self, lost: bool) {
+    fn set_unreachable(&self, is_unreachable: bool) {
         if self.lane == Lane::Control {
-            self.inner.lost.send_if_modified(|nodes| {
-                if lost {
+            self.inner.unreachable.send_if_modified(|nodes| {
+                if is_unreachable {
                     nodes.insert(self.node)
                 } else {
                     nodes.remove(&self.node)
@@ -378,19 +386,19 @@ struct Backoff {
     next_ms: u64,
     min_ms: u64,
     max_ms: u64,
-    random: SmallRng,
+    rng: SmallRng,
 }
 
 impl Backoff {
     fn new(inner: &Inner, node: NodeId, lane: Lane) -> Self {
-        let low = node.as_bytes().iter().fold(0, |sum: u64, &byte| {
+        let node_hash = node.as_bytes().iter().fold(0, |sum: u64, &byte| {
             sum.wrapping_mul(31).wrapping_add(byte.into())
         });
         Self {
-            next_ms: inner.bounds.redial_min_ms,
-            min_ms: inner.bounds.redial_min_ms,
-            max_ms: inner.bounds.redial_max_ms,
-            random: SmallRng::seed_from_u64(inner.seed ^ low ^ lane as u64),
+            next_ms: inner.limits.redial_min_ms,
+            min_ms: inner.limits.redial_min_ms,
+            max_ms: inner.limits.redial_max_ms,
+            rng: SmallRng::seed_from_u64(inner.seed ^ node_hash ^ lane as u64),
         }
     }
 
@@ -404,7 +412,7 @@ impl Backoff {
 
     async fn wait(&mut self) {
         let wait_ms = self
-            .random
+            .rng
             .random_range(self.next_ms.div_ceil(2)..=self.next_ms);
         self.next_ms = (self.next_ms * 2).min(self.max_ms);
         tokio::time::sleep(Duration::from_millis(wait_ms)).await;

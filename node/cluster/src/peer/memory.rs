@@ -36,19 +36,19 @@ struct Inner {
     state: Mutex<Topology>,
     /// Wakes the held frames after a cut ends. It wakes them in order, which a reproducible simulation needs.
     healed: Notify,
-    bounds: LinkLimits,
+    limits: LinkLimits,
 }
 
 struct Topology {
     nodes: BTreeMap<NodeId, Arc<dyn Service>>,
-    cut: BTreeSet<(NodeId, NodeId)>,
+    blocked: BTreeSet<(NodeId, NodeId)>,
     delay_ms: RangeInclusive<u64>,
     /// The share of snapshot chunks that get a flipped bit, and the number of chunks that got one.
-    flips: (f64, u64),
+    bit_flips: (f64, u64),
     /// Open links: the node that dialled, the node that was dialled, and the token that closes the link.
     links: Vec<(NodeId, NodeId, CancellationToken)>,
     next_link: u64,
-    random: SmallRng,
+    rng: SmallRng,
 }
 
 impl Network {
@@ -57,19 +57,19 @@ impl Network {
 
     /// A network without nodes and without delay.
     #[must_use]
-    pub fn new(seed: u64, bounds: LinkLimits) -> Self {
+    pub fn new(seed: u64, limits: LinkLimits) -> Self {
         Self(Arc::new(Inner {
             state: Mutex::new(Topology {
                 nodes: BTreeMap::new(),
-                cut: BTreeSet::new(),
+                blocked: BTreeSet::new(),
                 delay_ms: 0..=0,
-                flips: (0.0, 0),
+                bit_flips: (0.0, 0),
                 links: Vec::new(),
-                next_link: LinkId::FIRST_FROM_OTHERS,
-                random: SmallRng::seed_from_u64(seed),
+                next_link: LinkId::FIRST_REMOTE,
+                rng: SmallRng::seed_from_u64(seed),
             }),
             healed: Notify::new(),
-            bounds,
+            limits,
         }))
     }
 
@@ -80,8 +80,8 @@ impl Network {
             me,
             network: self.clone(),
         };
-        let seed = self.0.state.lock().random.random();
-        Links::new(me, self.0.bounds, Arc::new(dialer), seed, shutdown)
+        let seed = self.0.state.lock().rng.random();
+        Links::new(me, self.0.limits, Arc::new(dialer), seed, shutdown)
     }
 
     /// Makes a node reachable. Also needed after a crash.
@@ -96,29 +96,29 @@ impl Network {
     }
 
     /// Delays every frame from now on by a random time in this range. Frames of a link stay in order.
-    pub fn delay(&self, delay_ms: RangeInclusive<u64>) {
+    pub fn set_delay(&self, delay_ms: RangeInclusive<u64>) {
         self.0.state.lock().delay_ms = delay_ms;
     }
 
     /// Flips a bit in this share of snapshot chunks from now on.
-    pub fn flip_bits_of_snapshots(&self, share: f64) {
-        self.0.state.lock().flips.0 = share;
+    pub fn corrupt_snapshots(&self, fraction: f64) {
+        self.0.state.lock().bit_flips.0 = fraction;
     }
 
     /// How many chunks of snapshots arrived with a bit flipped.
     #[must_use]
     pub fn flipped_bits(&self) -> u64 {
-        self.0.state.lock().flips.1
+        self.0.state.lock().bit_flips.1
     }
 
     /// Holds back all frames from one node to the other until [`Network::heal`]. The other direction works until the links break.
-    pub fn cut(&self, from: NodeId, to: NodeId) {
-        if !self.0.state.lock().cut.insert((from, to)) {
+    pub fn block(&self, from: NodeId, to: NodeId) {
+        if !self.0.state.lock().blocked.insert((from, to)) {
             return;
         }
         let network = self.clone();
         tokio::spawn(async move {
-            let healed = network.passable(from, to);
+            let healed = network.wait_until_unblocked(from, to);
             if tokio::time::timeout(Self::BREAK_AFTER, healed)
                 .await
                 .is_err()
@@ -129,14 +129,14 @@ impl Network {
     }
 
     /// Cuts both directions.
-    pub fn part(&self, a: NodeId, b: NodeId) {
-        self.cut(a, b);
-        self.cut(b, a);
+    pub fn partition(&self, a: NodeId, b: NodeId) {
+        self.block(a, b);
+        self.block(b, a);
     }
 
     /// Ends every cut.
     pub fn heal(&self) {
-        self.0.state.lock().cut.clear();
+        self.0.state.lock().blocked.clear();
         self.0.healed.notify_waiters();
     }
 
@@ -145,96 +145,96 @@ impl Network {
         self.break_links(|from, to| (from, to) == (a, b) || (from, to) == (b, a));
     }
 
-    fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
-        self.0.state.lock().cut.contains(&(from, to))
+    fn is_blocked(&self, from: NodeId, to: NodeId) -> bool {
+        self.0.state.lock().blocked.contains(&(from, to))
     }
 
     fn break_links(&self, matches: impl Fn(NodeId, NodeId) -> bool) {
         let mut broken = Vec::new();
         self.0.state.lock().links.retain(|(from, to, closed)| {
-            let breaks = matches(*from, *to);
-            if breaks {
+            let should_break = matches(*from, *to);
+            if should_break {
                 broken.push(closed.clone());
             }
-            !breaks && !closed.is_cancelled()
+            !should_break && !closed.is_cancelled()
         });
         for closed in broken {
             closed.cancel();
         }
     }
 
-    fn draw_delay(&self) -> Duration {
+    fn random_delay(&self) -> Duration {
         let mut state = self.0.state.lock();
         let delay_ms = state.delay_ms.clone();
-        Duration::from_millis(state.random.random_range(delay_ms))
+        Duration::from_millis(state.rng.random_range(delay_ms))
     }
 
     /// Delivers the frames of one direction of a link, each at its arrival time.
-    fn carry(
+    fn forward(
         &self,
         from: NodeId,
         to: NodeId,
         closed: CancellationToken,
         frames: impl Stream<Item = Frame> + Send + Unpin + 'static,
     ) -> BoxStream<'static, Frame> {
-        let arriving = self.stamp(frames, closed.clone());
+        let arrivals = self.schedule_arrivals(frames, closed.clone());
         let network = self.clone();
         stream::unfold(
-            (arriving, network, closed),
-            move |(mut arriving, network, closed)| async move {
+            (arrivals, network, closed),
+            move |(mut arrivals, network, closed)| async move {
                 let arrival = closed.run_until_cancelled(async {
-                    let (at, frame) = arriving.recv().await?;
+                    let (at, frame) = arrivals.recv().await?;
                     tokio::time::sleep_until(at).await;
-                    network.passable(from, to).await;
+                    network.wait_until_unblocked(from, to).await;
                     Some(frame)
                 });
                 let frame = arrival.await.flatten()?;
-                Some((frame, (arriving, network, closed)))
+                Some((frame, (arrivals, network, closed)))
             },
         )
         .boxed()
     }
 
     /// Takes frames as they are sent and gives each an arrival time, never before that of the previous frame.
-    fn stamp(
+    fn schedule_arrivals(
         &self,
         mut frames: impl Stream<Item = Frame> + Send + Unpin + 'static,
         closed: CancellationToken,
     ) -> mpsc::UnboundedReceiver<(Instant, Frame)> {
         // Bounded by the permits and windows of the messages in the frames.
-        let (sent, arriving) = mpsc::unbounded_channel();
+        let (sender, arrivals) = mpsc::unbounded_channel();
         let network = self.clone();
         tokio::spawn(async move {
             let mut last = Instant::now();
             while let Some(Some(mut frame)) = closed.run_until_cancelled(frames.next()).await {
                 network.flip_bits(&mut frame);
-                last = last.max(Instant::now() + network.draw_delay());
-                if sent.send((last, frame)).is_err() {
+                last = last.max(Instant::now() + network.random_delay());
+                if sender.send((last, frame)).is_err() {
                     break;
                 }
             }
         });
-        arriving
+        arrivals
     }
 
     fn flip_bits(&self, frame: &mut Frame) {
-        let Topology { flips, random, .. } = &mut *self.0.state.lock();
+        let Topology { bit_flips, rng, .. } = &mut *self.0.state.lock();
         for chunk in frame.messages.iter_mut().filter_map(snapshot_chunk) {
-            if flips.0 > 0.0 && random.random_bool(flips.0) {
+            if bit_flips.0 > 0.0 && rng.random_bool(bit_flips.0) {
                 let mut bytes = chunk.to_vec();
-                let bit = random.random_range(0..bytes.len() * 8);
+                let bit = rng.random_range(0..bytes.len() * 8);
                 bytes[bit / 8] ^= 1 << (bit % 8);
                 *chunk = bytes.into();
-                flips.1 += 1;
+                bit_flips.1 += 1;
             }
         }
     }
 
-    async fn passable(&self, from: NodeId, to: NodeId) {
+    async fn wait_until_unblocked(&self, from: NodeId, to: NodeId) {
         loop {
             // Registered before the check, so that a heal between the check and the wait is not missed.
             let healed = self.0.healed.notified();
-            if !self.is_cut(from, to) {
+            if !self.is_blocked(from, to) {
                 return;
             }
             healed.await;
@@ -256,8 +256,8 @@ impl MemoryDialer {
     ) -> Result<BoxStream<'static, Frame>, DialError> {
         let network = &self.network;
         // One round trip, for the handshake.
-        tokio::time::sleep(network.draw_delay() + network.draw_delay()).await;
-        if network.is_cut(self.me, node) || network.is_cut(node, self.me) {
+        tokio::time::sleep(network.random_delay() + network.random_delay()).await;
+        if network.is_blocked(self.me, node) || network.is_blocked(node, self.me) {
             tokio::time::sleep(CONNECT_TIMEOUT).await;
             return Err(no_connection(node, "cut off"));
         }
@@ -271,16 +271,16 @@ impl MemoryDialer {
             state.links.push((self.me, node, closed.clone()));
             (service, link)
         };
-        let (callee, back) = Callee::new(
+        let (callee, responses) = Callee::new(
             self.me,
             lane,
             link,
             service,
-            &network.0.bounds,
+            &network.0.limits,
             closed.clone(),
         );
-        tokio::spawn(callee.run(network.carry(self.me, node, closed.clone(), frames)));
-        Ok(network.carry(node, self.me, closed, back))
+        tokio::spawn(callee.run(network.forward(self.me, node, closed.clone(), frames)));
+        Ok(network.forward(node, self.me, closed, responses))
     }
 }
 

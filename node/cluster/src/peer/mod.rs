@@ -33,7 +33,7 @@ use std::time::Duration;
 pub use frames::FrameQueue;
 use futures::future::BoxFuture;
 pub use links::{Dial, DialError, Links};
-pub use rollback_detection::StoreAges;
+pub use rollback_detection::SyncCounts;
 use roost_base::types::NodeId;
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Failure, Grant, Push, Request, Response,
@@ -171,7 +171,7 @@ pub trait Peers: Send + Sync + 'static {
     /// The nodes whose control link broke or never opened, and that could not be dialled since. If only the process died,
     /// the node is listed at once, because its host resets the link and rejects new connections. If the host or the network
     /// failed, the node is listed when a dial times out. A listed node is not certainly dead: it may still reach this one.
-    fn lost(&self) -> watch::Receiver<BTreeSet<NodeId>>;
+    fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>>;
 }
 
 /// An attachment's number on its link.
@@ -185,10 +185,10 @@ pub struct LinkId(pub u64);
 
 impl LinkId {
     /// The first number for links from other nodes. Lower numbers are the node's links to itself.
-    const FIRST_FROM_OTHERS: u64 = 3;
+    const FIRST_REMOTE: u64 = 3;
 
     /// The node's link to itself.
-    fn here(lane: Lane) -> Self {
+    fn loopback(lane: Lane) -> Self {
         Self(lane as u64)
     }
 }

@@ -18,15 +18,15 @@ use roost_state::storage::keys::Key;
 use roost_state::storage::{Error, Store, value};
 
 /// The sync counts of this node's store, and the last known ones of the other nodes.
-pub struct StoreAges {
+pub struct SyncCounts {
     store: Arc<dyn Store>,
     /// This node's count after the first sync of this process.
-    opened: SyncCount,
+    at_open: SyncCount,
     /// One count for each other node.
     others: Mutex<BTreeMap<NodeId, SyncCount>>,
 }
 
-impl StoreAges {
+impl SyncCounts {
     /// For a process that has just opened this store. `id` is the store's number, `instance` the process's.
     ///
     /// # Errors
@@ -39,41 +39,41 @@ impl StoreAges {
         };
         Ok(Self {
             store,
-            opened,
+            at_open: opened,
             others: Mutex::default(),
         })
     }
 
     /// This node's count when the process opened the store. Other nodes check this one.
     #[must_use]
-    pub fn opened(&self) -> SyncCount {
-        self.opened
+    pub fn at_open(&self) -> SyncCount {
+        self.at_open
     }
 
     /// This node's current count. Other nodes remember this one.
     #[must_use]
-    pub fn now(&self) -> SyncCount {
+    pub fn current(&self) -> SyncCount {
         // Errors are ignored here: damage to this row is detected at the next start.
         let last = last_sync(&*self.store).unwrap_or_default();
         SyncCount {
             // The last sync may still be running: a sync writes its own number first.
             syncs: last.saturating_sub(1),
-            ..self.opened
+            ..self.at_open
         }
     }
 
     /// Notes the sync count that another node reported. A late report of an earlier process is ignored.
-    pub fn note(&self, node: NodeId, age: SyncCount) {
+    pub fn record(&self, node: NodeId, count: SyncCount) {
         let mut others = self.others.lock();
-        let known = others.entry(node).or_default();
-        if age.store != known.store || age.syncs > known.syncs {
-            *known = age;
+        let existing = others.entry(node).or_default();
+        if count.store != existing.store || count.syncs > existing.syncs {
+            *existing = count;
         }
     }
 
     /// The last known count of another node's store, or the default if none is known.
     #[must_use]
-    pub fn remembered(&self, node: NodeId) -> SyncCount {
+    pub fn last_known(&self, node: NodeId) -> SyncCount {
         self.others.lock().get(&node).copied().unwrap_or_default()
     }
 
@@ -82,15 +82,15 @@ impl StoreAges {
     /// # Errors
     /// The reason, as text for the logs of both nodes.
     pub fn check(&self, node: NodeId, opened: SyncCount) -> Result<(), String> {
-        compare(opened, self.remembered(node))
+        check_rollback(opened, self.last_known(node))
     }
 
     /// Checks this node's store against the count that another node remembers.
     ///
     /// # Errors
     /// [`Error::Corrupt`] if the store is an old copy.
-    pub fn check_own(&self, remembered: SyncCount) -> Result<(), Error> {
-        compare(self.opened, remembered).map_err(|detail| Error::Corrupt {
+    pub fn check_own(&self, last_known: SyncCount) -> Result<(), Error> {
+        check_rollback(self.at_open, last_known).map_err(|detail| Error::Corrupt {
             what: "store",
             detail,
         })
@@ -105,12 +105,12 @@ fn last_sync(store: &dyn Store) -> Result<u64, Error> {
 
 /// Compares the count at opening with the remembered one. A process that is already known may open more links at any
 /// time, so only a new process on the same store is checked.
-fn compare(opened: SyncCount, remembered: SyncCount) -> Result<(), String> {
-    let is_next = opened.store == remembered.store && opened.instance != remembered.instance;
-    if is_next && opened.syncs <= remembered.syncs {
+fn check_rollback(opened: SyncCount, last_known: SyncCount) -> Result<(), String> {
+    let is_new_process = opened.store == last_known.store && opened.instance != last_known.instance;
+    if is_new_process && opened.syncs <= last_known.syncs {
         return Err(format!(
             "this is an old copy of this data directory: this process begins with sync {}, but another node already knows sync {}",
-            opened.syncs, remembered.syncs
+            opened.syncs, last_known.syncs
         ));
     }
     Ok(())
@@ -126,23 +126,23 @@ mod tests {
     use super::*;
 
     /// A process whose store has this number as its last sync.
-    fn process(store: u64, instance: u64, sync: u64) -> StoreAges {
+    fn process(store: u64, instance: u64, sync: u64) -> SyncCounts {
         let disk = MemoryStore::new();
         let mut batch = Batch::default();
         batch.put_row(&Key::SyncMark, &Number { number: sync });
         disk.write(batch).unwrap();
-        StoreAges::new(store, instance, Arc::new(disk)).unwrap()
+        SyncCounts::new(store, instance, Arc::new(disk)).unwrap()
     }
 
     /// Regression: a virtual machine that was rolled back joined again unnoticed, and voted without the votes and
     /// entries that it had lost.
     #[test]
-    fn a_store_that_repeats_a_sync_is_rejected() {
+    fn rejects_store_that_repeats_a_sync() {
         let node = NodeId::from_random([1; 16]);
         let peer = process(9, 1, 0);
-        assert_eq!(peer.check(node, process(7, 1, 5).opened()), Ok(()));
-        peer.note(node, process(7, 1, 9).now());
-        for (what, process, is_well) in [
+        assert_eq!(peer.check(node, process(7, 1, 5).at_open()), Ok(()));
+        peer.record(node, process(7, 1, 9).current());
+        for (description, process, is_valid) in [
             ("a later link of the same process", process(7, 1, 5), true),
             ("the next start", process(7, 2, 9), true),
             (
@@ -153,14 +153,14 @@ mod tests {
             ("an old copy", process(7, 2, 8), false),
         ] {
             assert_eq!(
-                peer.check(node, process.opened()).is_ok(),
-                is_well,
-                "{what}"
+                peer.check(node, process.at_open()).is_ok(),
+                is_valid,
+                "{description}"
             );
-            let own = process.check_own(peer.remembered(node));
-            assert_eq!(own.is_ok(), is_well, "{what}");
+            let own = process.check_own(peer.last_known(node));
+            assert_eq!(own.is_ok(), is_valid, "{description}");
         }
-        peer.note(node, process(7, 0, 4).now());
-        assert_eq!(peer.remembered(node).syncs, 8, "that came late");
+        peer.record(node, process(7, 0, 4).current());
+        assert_eq!(peer.last_known(node).syncs, 8, "that came late");
     }
 }

@@ -11,7 +11,7 @@ use prost::Message as _;
 use roost_base::telemetry::Throttle;
 use roost_base::types::NodeId;
 use roost_base::versions;
-use roost_base::versions::{PEER_WIRE, PEER_WIRE_MIN};
+use roost_base::versions::{PEER_WIRE_VERSION, PEER_WIRE_VERSION_MIN};
 use roost_proto::peer::peer_server::{Peer, PeerServer};
 use roost_proto::peer::{Frame, Introduction};
 use roost_proto::status::is_malformed;
@@ -23,16 +23,16 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::callee::Callee;
-use super::grpc::{CLUSTER, LEVELS, REMEMBERED, STORE, VERSION, WINDOW_BYTES};
+use super::grpc::{CLUSTER_KEY, LAST_KNOWN_KEY, LEVEL_KEYS, STORE_KEY, VERSION_KEY, WINDOW_BYTES};
 use super::{
     KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, Lane, LinkId, LinkLimits, MESSAGE_BYTES_MAX, Service,
 };
-use crate::listener::http2::Http2;
+use crate::listener::http2::Http2Server;
 use crate::listener::{Connection, Listener};
 
 /// Decides which nodes may open links, by the cluster that this node belongs to. TLS has made sure that each caller has an
 /// accepted token, and the node id that it claims.
-pub trait Doorkeeper: Send + Sync + 'static {
+pub trait AdmissionPolicy: Send + Sync + 'static {
     /// Whether a node of a cluster may open a link to this node.
     ///
     /// # Errors
@@ -48,7 +48,7 @@ pub trait Doorkeeper: Send + Sync + 'static {
         &self,
         node: NodeId,
         opened: SyncCount,
-        remembered: SyncCount,
+        last_known: SyncCount,
     ) -> Result<(), String>;
 
     /// Answers the introduction of a node with this node's own.
@@ -60,9 +60,9 @@ pub trait Doorkeeper: Send + Sync + 'static {
 pub struct Server(Arc<Inner>);
 
 struct Inner {
-    doorkeeper: Arc<dyn Doorkeeper>,
+    policy: Arc<dyn AdmissionPolicy>,
     service: OnceLock<Arc<dyn Service>>,
-    bounds: LinkLimits,
+    limits: LinkLimits,
     next_link: AtomicU64,
     shutdown: CancellationToken,
 }
@@ -71,15 +71,15 @@ impl Server {
     /// A server that rejects links until [`Server::serve`]. Cancelling `shutdown` closes all of them.
     #[must_use]
     pub fn new(
-        doorkeeper: Arc<dyn Doorkeeper>,
-        bounds: LinkLimits,
+        policy: Arc<dyn AdmissionPolicy>,
+        limits: LinkLimits,
         shutdown: CancellationToken,
     ) -> Self {
         Self(Arc::new(Inner {
-            doorkeeper,
+            policy,
             service: OnceLock::new(),
-            bounds,
-            next_link: AtomicU64::new(LinkId::FIRST_FROM_OTHERS),
+            limits,
+            next_link: AtomicU64::new(LinkId::FIRST_REMOTE),
             shutdown,
         }))
     }
@@ -102,7 +102,7 @@ impl Server {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let routes = Routes::new(peers).prepare();
-        let http2 = Http2::new(http2, routes, Some(tls), self.0.shutdown.clone());
+        let http2 = Http2Server::new(http2, routes, Some(tls), self.0.shutdown.clone());
         http2.serve(listener).await;
     }
 
@@ -111,21 +111,21 @@ impl Server {
         lane: Lane,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
-        let from = caller(&request)?;
+        let from = caller_id(&request)?;
         self.admit(from, &request)?;
         let service = self.0.service.get().ok_or_else(not_serving)?;
         let link = LinkId(self.0.next_link.fetch_add(1, Ordering::Relaxed));
-        Connection::of(request.extensions()).trust();
+        Connection::from_extensions(request.extensions()).trust();
         tracing::debug!(node = %from, lane = lane.as_str(), "link opened");
         let (callee, frames) = Callee::new(
             from,
             lane,
             link,
             Arc::clone(service),
-            &self.0.bounds,
+            &self.0.limits,
             self.0.shutdown.child_token(),
         );
-        let (incoming, rejection) = decoded(from, request.into_inner());
+        let (incoming, rejection) = split_at_decode_error(from, request.into_inner());
         tokio::spawn(callee.run(incoming));
         Ok(Response::new(frames.map(Ok).chain(rejection).boxed()))
     }
@@ -143,33 +143,35 @@ impl Server {
             let value = text(key)?.parse::<u32>();
             value.map_err(|_| Status::invalid_argument(format!("{key} is not a number")))
         };
-        let age = |key| {
+        let sync_count = |key| {
             let value = request.metadata().get_bin(key);
             let value = value.and_then(|value| value.to_bytes().ok());
             value
                 .and_then(|value| SyncCount::decode(value).ok())
                 .ok_or_else(|| format!("the metadata {key} is missing or invalid"))
         };
-        let wire = number(VERSION)?;
-        if wire < PEER_WIRE_MIN {
+        let wire = number(VERSION_KEY)?;
+        if wire < PEER_WIRE_VERSION_MIN {
             return Err(Status::failed_precondition(format!(
-                "wire version {wire} is too old for this node, which speaks {PEER_WIRE_MIN} to {PEER_WIRE}"
+                "wire version {wire} is too old for this node, which speaks {PEER_WIRE_VERSION_MIN} to {PEER_WIRE_VERSION}"
             )));
         }
-        let [level_min, level] = LEVELS;
+        let [level_min, level] = LEVEL_KEYS;
         versions::check_levels(number(level_min)?, number(level)?)
             .map_err(|reason| Status::failed_precondition(format!("the caller: {reason}")))?;
-        let doorkeeper = &self.0.doorkeeper;
-        doorkeeper
-            .admit(text(CLUSTER)?, from)
-            .and_then(|()| doorkeeper.check_stores(from, age(STORE)?, age(REMEMBERED)?))
+        let policy = &self.0.policy;
+        policy
+            .admit(text(CLUSTER_KEY)?, from)
+            .and_then(|()| {
+                policy.check_stores(from, sync_count(STORE_KEY)?, sync_count(LAST_KNOWN_KEY)?)
+            })
             .map_err(Status::permission_denied)
     }
 }
 
 /// The calling node, by its certificate.
-fn caller<T>(request: &Request<T>) -> Result<NodeId, Status> {
-    let node = Connection::of(request.extensions()).node;
+fn caller_id<T>(request: &Request<T>) -> Result<NodeId, Status> {
+    let node = Connection::from_extensions(request.extensions()).node;
     node.ok_or_else(|| Status::unauthenticated("the caller's certificate names no node"))
 }
 
@@ -185,9 +187,9 @@ impl Peer for Server {
         &self,
         request: Request<Introduction>,
     ) -> Result<Response<Introduction>, Status> {
-        let from = caller(&request)?;
-        Connection::of(request.extensions()).trust();
-        let response = self.0.doorkeeper.introduce(from, request.into_inner());
+        let from = caller_id(&request)?;
+        Connection::from_extensions(request.extensions()).trust();
+        let response = self.0.policy.introduce(from, request.into_inner());
         Ok(Response::new(response))
     }
 
@@ -215,18 +217,18 @@ impl Peer for Server {
 
 /// Splits a stream into the caller's frames, up to the first that cannot be decoded, and the error to send back in that
 /// case. The caller logs the error too.
-fn decoded(
+fn split_at_decode_error(
     from: NodeId,
     frames: Streaming<Frame>,
 ) -> (
     impl Stream<Item = Frame> + Unpin,
     impl Stream<Item = Result<Frame, Status>>,
 ) {
-    static MALFORMED: Throttle = Throttle::new();
+    static MALFORMED_LOG: Throttle = Throttle::new();
     let (reject, rejected) = oneshot::channel();
     let frames = frames.scan(Some(reject), move |reject, frame| {
         if frame.as_ref().is_err_and(is_malformed) {
-            if let Some(frames) = MALFORMED.count() {
+            if let Some(frames) = MALFORMED_LOG.record() {
                 tracing::warn!(node = %from, frames, "nodes sent frames that cannot be decoded");
             }
             let rejection = Status::invalid_argument("a frame cannot be decoded");

@@ -10,14 +10,14 @@ use futures::StreamExt as _;
 use futures::future::{BoxFuture, join_all};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
-use roost_base::versions::PEER_WIRE;
+use roost_base::versions::PEER_WIRE_VERSION;
 use roost_proto::peer::failure::Reason;
 use roost_proto::peer::message::Message as Kind;
 use roost_proto::peer::peer_client::PeerClient;
 use roost_proto::peer::push::Push as PushKind;
 use roost_proto::peer::raft_request::Body;
-use roost_proto::peer::request::Request as Asked;
-use roost_proto::peer::response::Response as Answer;
+use roost_proto::peer::request::Request as RequestKind;
+use roost_proto::peer::response::Response as ResponseKind;
 use roost_proto::peer::{Ended, Frame, Introduction, Message, RaftRequest, RaftResponse, push};
 use roost_proto::storage::SyncCount;
 use roost_proto::v1::Entries;
@@ -33,10 +33,10 @@ use super::credits::Credits;
 use super::frames::Credit;
 use super::grpc::{Dialer, introduce};
 use super::memory::Network;
-use super::server::{Doorkeeper, Server};
+use super::server::{AdmissionPolicy, Server};
 use super::*;
 use crate::listener::{self, Listener};
-use crate::tls::cluster::Trust;
+use crate::tls::cluster::ClusterTls;
 
 fn push_channel() -> (PushSink, futures::channel::mpsc::UnboundedReceiver<Push>) {
     futures::channel::mpsc::unbounded()
@@ -44,16 +44,16 @@ fn push_channel() -> (PushSink, futures::channel::mpsc::UnboundedReceiver<Push>)
 
 const CLUSTER: &str = "5a4f2c6e-0000-4000-8000-000000000000";
 /// Longer than any test takes: a deadline that must not be reached.
-const LONG: Duration = Duration::from_secs(20);
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The fake service never answers a request to this replica, nor an attachment to a shard with an odd number.
-const NEVER: u64 = 1;
+const HANGING_REPLICA: u64 = 1;
 
 fn node(number: u8) -> NodeId {
     NodeId::from_random([number; 16])
 }
 
-fn bounds() -> LinkLimits {
+fn limits() -> LinkLimits {
     LinkLimits {
         redial_min_ms: 1,
         redial_max_ms: 20,
@@ -63,21 +63,21 @@ fn bounds() -> LinkLimits {
 
 /// Echoes each request, except those that it never answers, and records all requests.
 #[derive(Default)]
-struct Fake {
-    seen: Mutex<Vec<u64>>,
+struct FakeService {
+    received: Mutex<Vec<u64>>,
     grants: Mutex<Vec<Grant>>,
     attached: Mutex<Vec<(u64, LinkPushes)>>,
     events: Mutex<Option<mpsc::UnboundedSender<String>>>,
 }
 
-impl Fake {
+impl FakeService {
     fn events(&self) -> mpsc::UnboundedReceiver<String> {
         let (sender, events) = mpsc::unbounded_channel();
         *self.events.lock() = Some(sender);
         events
     }
 
-    fn tell(&self, event: String) {
+    fn emit(&self, event: String) {
         if let Some(events) = self.events.lock().as_ref() {
             let _ = events.send(event);
         }
@@ -90,21 +90,21 @@ impl Fake {
     }
 }
 
-impl Service for Fake {
+impl Service for FakeService {
     fn call(&self, _: NodeId, request: Request) -> BoxFuture<'static, Response> {
-        let Some(Asked::Raft(raft)) = request.request else {
+        let Some(RequestKind::Raft(raft)) = request.request else {
             return Box::pin(async { Response::default() });
         };
-        self.seen.lock().push(raft.replica);
+        self.received.lock().push(raft.replica);
         Box::pin(async move {
-            if raft.replica == NEVER {
+            if raft.replica == HANGING_REPLICA {
                 std::future::pending::<()>().await;
             }
             let Some(Body::Append(bytes)) = raft.body else {
                 return Response::default();
             };
             Response {
-                response: Some(Answer::Raft(RaftResponse { body: bytes })),
+                response: Some(ResponseKind::Raft(RaftResponse { body: bytes })),
             }
         })
     }
@@ -117,33 +117,33 @@ impl Service for Fake {
         request: AttachRequest,
     ) -> BoxFuture<'static, Response> {
         self.attached.lock().push((request.attachment, pushes));
-        let never = request.shard % 2 == 1;
-        self.tell(format!("attach {}", request.user));
+        let hanging = request.shard % 2 == 1;
+        self.emit(format!("attach {}", request.user));
         Box::pin(async move {
-            if never {
+            if hanging {
                 std::future::pending::<()>().await;
             }
             Response {
-                response: Some(Answer::Attach(AttachResponse::default())),
+                response: Some(ResponseKind::Attach(AttachResponse::default())),
             }
         })
     }
 
     fn grant(&self, _: LinkId, grant: Grant) {
-        self.tell(format!("grant {}", grant.entries));
+        self.emit(format!("grant {}", grant.entries));
         self.grants.lock().push(grant);
     }
 
     fn detach(&self, _: LinkId, _: Detach) {
-        self.tell("detach".to_owned());
+        self.emit("detach".to_owned());
     }
 
     fn link_closed(&self, _: LinkId) {
-        self.tell("closed".to_owned());
+        self.emit("closed".to_owned());
     }
 }
 
-impl Doorkeeper for Fake {
+impl AdmissionPolicy for FakeService {
     fn admit(&self, cluster_id: &str, caller: NodeId) -> Result<(), String> {
         if cluster_id == CLUSTER && caller == node(1) {
             Ok(())
@@ -152,8 +152,8 @@ impl Doorkeeper for Fake {
         }
     }
 
-    fn check_stores(&self, _: NodeId, _: SyncCount, remembered: SyncCount) -> Result<(), String> {
-        if remembered == SyncCount::default() {
+    fn check_stores(&self, _: NodeId, _: SyncCount, last_known: SyncCount) -> Result<(), String> {
+        if last_known == SyncCount::default() {
             Ok(())
         } else {
             Err("an old copy".to_owned())
@@ -162,25 +162,25 @@ impl Doorkeeper for Fake {
 
     fn introduce(&self, _: NodeId, introduction: Introduction) -> Introduction {
         Introduction {
-            wire_version: PEER_WIRE,
+            wire_version: PEER_WIRE_VERSION,
             ..introduction
         }
     }
 }
 
 /// A node that listens on loopback.
-struct Listening {
+struct TestServer {
     address: SocketAddr,
     shutdown: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Listening {
-    async fn start(fake: &Arc<Fake>, address: &str, bounds: LinkLimits) -> Self {
+impl TestServer {
+    async fn start(fake: &Arc<FakeService>, address: &str, limits: LinkLimits) -> Self {
         let listener = listen(address);
         let address = listener.address().expect("bound");
         let shutdown = CancellationToken::new();
-        let server = Server::new(fake.clone(), bounds, shutdown.clone());
+        let server = Server::new(fake.clone(), limits, shutdown.clone());
         server.serve(fake.clone());
         let task = tokio::spawn(server.run(listener, trust(2).server));
         Self {
@@ -197,55 +197,55 @@ impl Listening {
 }
 
 fn listen(address: &str) -> Listener {
-    let bounds = listener::Bounds {
+    let limits = listener::ListenerLimits {
         connections_max: 100,
-        first_request_within: LONG,
+        first_request_timeout: LONG_TIMEOUT,
     };
     let address = address.parse().expect("an address");
-    Listener::bind("peer", address, bounds).expect("a free port")
+    Listener::bind("peer", address, limits).expect("a free port")
 }
 
-fn ages() -> Arc<StoreAges> {
+fn sync_counts() -> Arc<SyncCounts> {
     let store = Arc::new(MemoryStore::new());
-    Arc::new(StoreAges::new(1, 1, store).expect("the store is whole"))
+    Arc::new(SyncCounts::new(1, 1, store).expect("the store is whole"))
 }
 
 /// The settings for TLS of this node.
-fn trust(number: u8) -> Trust {
+fn trust(number: u8) -> ClusterTls {
     trust_with("a token", number)
 }
 
-fn trust_with(token: &str, number: u8) -> Trust {
-    Trust::issue(&[token.into()], node(number)).expect("issued")
+fn trust_with(token: &str, number: u8) -> ClusterTls {
+    ClusterTls::issue(&[token.into()], node(number)).expect("issued")
 }
 
-fn dial(address: SocketAddr, cluster: &str, bounds: LinkLimits) -> Links {
-    dial_with(trust(1), address, cluster, bounds)
+fn dial(address: SocketAddr, cluster: &str, limits: LinkLimits) -> Links {
+    dial_with(trust(1), address, cluster, limits)
 }
 
-fn dial_with(trust: Trust, address: SocketAddr, cluster: &str, bounds: LinkLimits) -> Links {
+fn dial_with(trust: ClusterTls, address: SocketAddr, cluster: &str, limits: LinkLimits) -> Links {
     let resolve = Arc::new(move |_| vec![address.to_string()]);
     let cluster = cluster.to_owned();
-    let dialer = Dialer::new(cluster, trust.client, resolve, ages());
+    let dialer = Dialer::new(cluster, trust.client, resolve, sync_counts());
     Links::new(
         node(1),
-        bounds,
+        limits,
         Arc::new(dialer),
         7,
         CancellationToken::new(),
     )
 }
 
-async fn pair() -> (Arc<Fake>, Listening, Links) {
-    let fake = Arc::new(Fake::default());
-    let listening = Listening::start(&fake, "127.0.0.1:0", bounds()).await;
-    let links = dial(listening.address, CLUSTER, bounds());
-    (fake, listening, links)
+async fn pair() -> (Arc<FakeService>, TestServer, Links) {
+    let fake = Arc::new(FakeService::default());
+    let running = TestServer::start(&fake, "127.0.0.1:0", limits()).await;
+    let links = dial(running.address, CLUSTER, limits());
+    (fake, running, links)
 }
 
-fn raft(replica: u64) -> Request {
+fn raft_request(replica: u64) -> Request {
     Request {
-        request: Some(Asked::Raft(RaftRequest {
+        request: Some(RequestKind::Raft(RaftRequest {
             replica,
             body: Some(Body::Append(replica.to_be_bytes().to_vec().into())),
             ..RaftRequest::default()
@@ -253,15 +253,15 @@ fn raft(replica: u64) -> Request {
     }
 }
 
-fn echo(replica: u64) -> Response {
+fn echo_response(replica: u64) -> Response {
     Response {
-        response: Some(Answer::Raft(RaftResponse {
+        response: Some(ResponseKind::Raft(RaftResponse {
             body: replica.to_be_bytes().to_vec().into(),
         })),
     }
 }
 
-fn ended(attachment: AttachmentId) -> Push {
+fn ended_push(attachment: AttachmentId) -> Push {
     Push {
         attachment: attachment.0,
         push: Some(PushKind::Ended(Ended::default())),
@@ -270,7 +270,7 @@ fn ended(attachment: AttachmentId) -> Push {
 
 async fn call(links: &Links, replica: u64) -> Result<Response, Error> {
     links
-        .call(node(2), Lane::Traffic, LONG, raft(replica))
+        .call(node(2), Lane::Traffic, LONG_TIMEOUT, raft_request(replica))
         .await
 }
 
@@ -282,16 +282,16 @@ async fn call_until_up(links: &Links) {
 }
 
 #[tokio::test]
-async fn calls_are_answered_in_few_frames_and_started_in_order() {
+async fn calls_are_batched_and_started_in_order() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _guard = ::metrics::set_default_local_recorder(&recorder);
-    let (fake, listening, links) = pair().await;
-    let wanted: Vec<u64> = (100..1100).collect();
-    let responses = join_all(wanted.iter().map(|&replica| call(&links, replica))).await;
-    for (replica, response) in wanted.iter().zip(responses) {
-        assert_eq!(response.expect("answered"), echo(*replica));
+    let (fake, running, links) = pair().await;
+    let replicas: Vec<u64> = (100..1100).collect();
+    let responses = join_all(replicas.iter().map(|&replica| call(&links, replica))).await;
+    for (replica, response) in replicas.iter().zip(responses) {
+        assert_eq!(response.expect("answered"), echo_response(*replica));
     }
-    assert_eq!(*fake.seen.lock(), wanted, "started in the order sent");
+    assert_eq!(*fake.received.lock(), replicas, "started in the order sent");
     let text = recorder.handle().render();
     let frames = text
         .lines()
@@ -300,164 +300,178 @@ async fn calls_are_answered_in_few_frames_and_started_in_order() {
     let frames: u64 = frames.parse().expect("a number");
     // Both directions: 1,000 calls and 1,000 answers.
     assert!(frames < 200, "{frames} frames for 2,000 messages");
-    listening.stop().await;
+    running.stop().await;
 }
 
 #[tokio::test]
-async fn a_slow_call_holds_up_nobody_and_ends_by_its_deadline() {
-    let (_fake, listening, links) = pair().await;
+async fn slow_call_times_out_without_blocking_others() {
+    let (_fake, running, links) = pair().await;
     let deadline = Duration::from_millis(300);
-    let slow = links.call(node(2), Lane::Traffic, deadline, raft(NEVER));
-    let quick = async {
+    let slow = links.call(
+        node(2),
+        Lane::Traffic,
+        deadline,
+        raft_request(HANGING_REPLICA),
+    );
+    let fast = async {
         for replica in 10..20 {
-            assert_eq!(call(&links, replica).await, Ok(echo(replica)));
+            assert_eq!(call(&links, replica).await, Ok(echo_response(replica)));
         }
         Instant::now()
     };
     let started = Instant::now();
-    let (slow, quick_done) = tokio::join!(slow, quick);
+    let (slow, fast_done) = tokio::join!(slow, fast);
     assert_eq!(slow, Err(Error::TimedOut(node(2))));
     assert!(started.elapsed() >= deadline);
     assert!(
-        quick_done < Instant::now(),
+        fast_done < Instant::now(),
         "the quick ones did not wait for it"
     );
-    listening.stop().await;
+    running.stop().await;
 }
 
 #[tokio::test]
-async fn a_broken_link_fails_its_calls_at_once_and_ends_its_attachments() {
-    let (fake, listening, links) = pair().await;
+async fn broken_link_fails_calls_and_ends_attachments_immediately() {
+    let (fake, running, links) = pair().await;
     let mut events = fake.events();
     let (pushes, mut pushed) = push_channel();
     links
-        .attach(node(2), LONG, AttachRequest::default(), pushes)
+        .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
         .expect("attached");
     assert_eq!(events.recv().await.as_deref(), Some("attach "));
     let started = Instant::now();
     let stop = async {
         // The call has arrived.
-        while !fake.seen.lock().contains(&NEVER) {
+        while !fake.received.lock().contains(&HANGING_REPLICA) {
             tokio::task::yield_now().await;
         }
-        listening.stop().await;
+        running.stop().await;
     };
-    let (response, ()) = tokio::join!(call(&links, NEVER), stop);
+    let (response, ()) = tokio::join!(call(&links, HANGING_REPLICA), stop);
     assert_eq!(response, Err(Error::Unreachable(node(2))));
-    assert!(started.elapsed() < LONG / 2, "not by the deadline");
+    assert!(started.elapsed() < LONG_TIMEOUT / 2, "not by the deadline");
     assert!(pushed.next().await.is_none(), "the attachment has ended");
     assert_eq!(events.recv().await.as_deref(), Some("closed"));
 }
 
 #[tokio::test]
-async fn a_link_is_dialled_again_when_the_server_is_back() {
-    let (fake, listening, links) = pair().await;
+async fn redials_after_server_restart() {
+    let (fake, running, links) = pair().await;
     call(&links, 5).await.expect("up");
-    let address = listening.address;
-    listening.stop().await;
-    let again = Listening::start(&fake, &address.to_string(), bounds()).await;
-    tokio::time::timeout(LONG, call_until_up(&links))
+    let address = running.address;
+    running.stop().await;
+    let restarted = TestServer::start(&fake, &address.to_string(), limits()).await;
+    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
         .await
         .expect("dialled again");
-    again.stop().await;
+    restarted.stop().await;
 }
 
 /// Goal: a node whose process is dead is listed as lost without waiting for a deadline, and is no longer listed after it returns.
 #[tokio::test]
-async fn a_node_that_rejects_connections_is_lost_until_it_returns() {
-    let (fake, listening, links) = pair().await;
-    let mut lost = links.lost();
-    let asked = links.call(node(2), Lane::Control, LONG, raft(5));
-    asked.await.expect("up");
-    assert!(lost.borrow_and_update().is_empty());
-    let address = listening.address;
-    listening.stop().await;
-    let is_lost = lost.wait_for(|lost| lost.contains(&node(2)));
-    let is_lost = tokio::time::timeout(LONG, is_lost).await;
-    assert!(is_lost.expect("known").is_ok());
-    let again = Listening::start(&fake, &address.to_string(), bounds()).await;
-    let is_back = tokio::time::timeout(LONG, lost.wait_for(BTreeSet::is_empty)).await;
-    assert!(is_back.expect("known").is_ok());
-    again.stop().await;
+async fn node_refusing_connections_is_unreachable_until_restart() {
+    let (fake, running, links) = pair().await;
+    let mut unreachable = links.unreachable_nodes();
+    let result = links.call(node(2), Lane::Control, LONG_TIMEOUT, raft_request(5));
+    result.await.expect("up");
+    assert!(unreachable.borrow_and_update().is_empty());
+    let address = running.address;
+    running.stop().await;
+    let went_down = unreachable.wait_for(|unreachable| unreachable.contains(&node(2)));
+    let went_down = tokio::time::timeout(LONG_TIMEOUT, went_down).await;
+    assert!(went_down.expect("known").is_ok());
+    let restarted = TestServer::start(&fake, &address.to_string(), limits()).await;
+    let came_back =
+        tokio::time::timeout(LONG_TIMEOUT, unreachable.wait_for(BTreeSet::is_empty)).await;
+    assert!(came_back.expect("known").is_ok());
+    restarted.stop().await;
 }
 
 #[tokio::test]
-async fn another_cluster_is_rejected() {
-    let (_fake, listening, _) = pair().await;
-    let stranger = dial(listening.address, "other", bounds());
-    assert_eq!(call(&stranger, 5).await, Err(Error::Unreachable(node(2))));
-    listening.stop().await;
+async fn rejects_node_from_another_cluster() {
+    let (_fake, running, _) = pair().await;
+    let foreign = dial(running.address, "other", limits());
+    assert_eq!(call(&foreign, 5).await, Err(Error::Unreachable(node(2))));
+    running.stop().await;
 }
 
 /// Goal: a caller without an accepted token gets no link and no answer, and both learn why. Method: a caller with another
 /// token, and one that accepts the called node, but has a new token that the called node does not know yet.
 #[tokio::test]
-async fn without_the_token_there_is_no_link_and_no_answer() {
-    let (_fake, listening, _) = pair().await;
-    let address = listening.address.to_string();
-    let ahead = Trust::issue(&["new".into(), "a token".into()], node(1)).expect("issued");
-    for stranger in [trust_with("another token", 1), ahead] {
-        let links = dial_with(stranger.clone(), listening.address, CLUSTER, bounds());
+async fn rejects_caller_without_accepted_token() {
+    let (_fake, running, _) = pair().await;
+    let address = running.address.to_string();
+    let rotated = ClusterTls::issue(&["new".into(), "a token".into()], node(1)).expect("issued");
+    for foreign in [trust_with("another token", 1), rotated] {
+        let links = dial_with(foreign.clone(), running.address, CLUSTER, limits());
         assert_eq!(call(&links, 5).await, Err(Error::Unreachable(node(2))));
-        let response = introduce(&stranger.client, &address, LONG, Introduction::default()).await;
+        let response = introduce(
+            &foreign.client,
+            &address,
+            LONG_TIMEOUT,
+            Introduction::default(),
+        )
+        .await;
         assert!(
-            matches!(response, Err(grpc::FoundingError::Stranger { .. })),
+            matches!(response, Err(grpc::ConnectError::TokenMismatch { .. })),
             "{response:?}"
         );
     }
-    listening.stop().await;
+    running.stop().await;
 }
 
 /// A program that speaks gRPC without TLS is told so.
 #[tokio::test]
-async fn without_encryption_there_is_no_answer() {
-    let (_fake, listening, _) = pair().await;
-    let client = PeerClient::connect(format!("http://{}", listening.address)).await;
+async fn rejects_plaintext_caller() {
+    let (_fake, running, _) = pair().await;
+    let client = PeerClient::connect(format!("http://{}", running.address)).await;
     let mut client = client.expect("connected");
     let response = client.introduce(Introduction::default()).await;
     let rejected = response.expect_err("rejected");
     assert!(rejected.message().contains("needs TLS"), "{rejected}");
-    listening.stop().await;
+    running.stop().await;
 }
 
 /// Goal: a node whose address changed is found, and another node at its old address is not mistaken for it. Method: the
 /// node has two known addresses, the first of which is another node's; then only that one.
 #[tokio::test]
-async fn a_link_goes_to_the_wanted_node_wherever_it_is() {
-    let (_fake, listening, _) = pair().await;
-    let shut = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let nobody = shut.local_addr().expect("bound").to_string();
-    drop(shut);
-    let here = listening.address.to_string();
+async fn link_reaches_only_target_node_after_address_change() {
+    let (_fake, running, _) = pair().await;
+    let closed_listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let dead_address = closed_listener.local_addr().expect("bound").to_string();
+    drop(closed_listener);
+    let live_address = running.address.to_string();
     let links = |addresses: Vec<String>| {
         let resolve = Arc::new(move |_| addresses.clone());
         let cluster = CLUSTER.to_owned();
-        let dialer = Dialer::new(cluster, trust(1).client, resolve, ages());
+        let dialer = Dialer::new(cluster, trust(1).client, resolve, sync_counts());
         let stop = CancellationToken::new();
-        Links::new(node(1), bounds(), Arc::new(dialer), 7, stop)
+        Links::new(node(1), limits(), Arc::new(dialer), 7, stop)
     };
-    let found = links(vec![nobody, here.clone()]);
-    tokio::time::timeout(LONG, call_until_up(&found))
+    let found = links(vec![dead_address, live_address.clone()]);
+    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&found))
         .await
         .expect("the second address is tried");
-    let wrong = links(vec![here]);
-    let asked = wrong.call(node(3), Lane::Traffic, LONG, raft(5)).await;
+    let wrong = links(vec![live_address]);
+    let result = wrong
+        .call(node(3), Lane::Traffic, LONG_TIMEOUT, raft_request(5))
+        .await;
     assert_eq!(
-        asked,
+        result,
         Err(Error::Unreachable(node(3))),
         "node 2 listens there"
     );
-    listening.stop().await;
+    running.stop().await;
 }
 
 /// Goal: a node that sent a frame that cannot be decoded gets an error. Without it, the node would open the link and
 /// send the same frame again. Method: a frame over the size bound, which no real link sends.
 #[tokio::test]
-async fn a_frame_that_cannot_be_decoded_ends_the_link_with_a_reason() {
-    let (_fake, listening, _) = pair().await;
+async fn undecodable_frame_closes_link_with_error() {
+    let (_fake, running, _) = pair().await;
     let resolve = Arc::new(|_| Vec::new());
-    let dialer = Dialer::new(CLUSTER.to_owned(), trust(1).client, resolve, ages());
+    let dialer = Dialer::new(CLUSTER.to_owned(), trust(1).client, resolve, sync_counts());
     let push = Push {
         push: Some(push::Push::Ended(Ended {
             leader: "x".repeat(MESSAGE_BYTES_MAX),
@@ -470,28 +484,26 @@ async fn a_frame_that_cannot_be_decoded_ends_the_link_with_a_reason() {
             message: Some(Kind::Push(push)),
         }],
     };
-    let client = dialer
-        .connect(&listening.address.to_string(), node(2))
-        .await;
+    let client = dialer.connect(&running.address.to_string(), node(2)).await;
     let mut client = client
         .expect("connected")
         .max_encoding_message_size(usize::MAX);
     let frames = futures::stream::iter([frame]).chain(futures::stream::pending());
-    let link = client.traffic(dialer.request(node(2), frames)).await;
-    let mut back = link.expect("opened").into_inner();
-    let end = tokio::time::timeout(LONG, back.message()).await;
-    let reason = end.expect("it ends").expect_err("with a reason");
+    let link = client.traffic(dialer.open_request(node(2), frames)).await;
+    let mut responses = link.expect("opened").into_inner();
+    let result = tokio::time::timeout(LONG_TIMEOUT, responses.message()).await;
+    let reason = result.expect("it ends").expect_err("with a reason");
     assert_eq!(reason.code(), tonic::Code::InvalidArgument, "{reason}");
-    listening.stop().await;
+    running.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_answers_introductions_before_it_serves() {
-    let fake = Arc::new(Fake::default());
+async fn handles_introductions_before_serving() {
+    let fake = Arc::new(FakeService::default());
     let listener = listen("127.0.0.1:0");
     let address = listener.address().expect("bound");
     let shutdown = CancellationToken::new();
-    let server = Server::new(fake, bounds(), shutdown.clone());
+    let server = Server::new(fake, limits(), shutdown.clone());
     let task = tokio::spawn(server.clone().run(listener, trust(2).server));
 
     let text = address.to_string();
@@ -500,121 +512,133 @@ async fn a_node_answers_introductions_before_it_serves() {
         shards: 32,
         ..introduction
     };
-    let response = introduce(&tls, &text, LONG, introduction).await;
+    let response = introduce(&tls, &text, LONG_TIMEOUT, introduction).await;
     let response = response.expect("introduced");
-    assert_eq!((response.shards, response.wire_version), (32, PEER_WIRE));
+    assert_eq!(
+        (response.shards, response.wire_version),
+        (32, PEER_WIRE_VERSION)
+    );
 
-    let links = dial(address, CLUSTER, bounds());
+    let links = dial(address, CLUSTER, limits());
     assert_eq!(
         call(&links, 5).await,
         Err(Error::Unreachable(node(2))),
         "not yet"
     );
-    server.serve(Arc::new(Fake::default()));
-    tokio::time::timeout(LONG, call_until_up(&links))
+    server.serve(Arc::new(FakeService::default()));
+    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
         .await
         .expect("serves now");
 
     shutdown.cancel();
     task.await.expect("no panic");
-    let nobody = introduce(&tls, &text, LONG, Introduction::default()).await;
+    let after_shutdown = introduce(&tls, &text, LONG_TIMEOUT, Introduction::default()).await;
     assert!(
-        matches!(nobody, Err(grpc::FoundingError::NoConnection { .. })),
-        "{nobody:?}"
+        matches!(after_shutdown, Err(grpc::ConnectError::NoConnection { .. })),
+        "{after_shutdown:?}"
     );
 }
 
 #[tokio::test]
-async fn over_its_credit_a_caller_is_told_so_on_either_side() {
-    let fake = Arc::new(Fake::default());
-    let few = |open_calls_max| LinkLimits {
+async fn both_sides_enforce_open_call_limit() {
+    let fake = Arc::new(FakeService::default());
+    let small_limits = |open_calls_max| LinkLimits {
         open_calls_max,
-        ..bounds()
+        ..limits()
     };
-    let listening = Listening::start(&fake, "127.0.0.1:0", few(1)).await;
-    let caller = dial(listening.address, CLUSTER, few(2));
-    let never = || caller.call(node(2), Lane::Traffic, Duration::from_secs(2), raft(NEVER));
-    let over = async {
-        while fake.seen.lock().is_empty() {
+    let running = TestServer::start(&fake, "127.0.0.1:0", small_limits(1)).await;
+    let caller = dial(running.address, CLUSTER, small_limits(2));
+    let hanging = || {
+        caller.call(
+            node(2),
+            Lane::Traffic,
+            Duration::from_secs(2),
+            raft_request(HANGING_REPLICA),
+        )
+    };
+    let overload = async {
+        while fake.received.lock().is_empty() {
             tokio::task::yield_now().await;
         }
         // The first call is served; the second is over the bound of the called node.
         let Ok(Response {
-            response: Some(Answer::Failure(failure)),
+            response: Some(ResponseKind::Failure(failure)),
         }) = call(&caller, 5).await
         else {
             panic!("answered with a failure");
         };
         assert_eq!(failure.reason(), Reason::Overloaded);
         // Two calls are open at the caller; the third is over the caller's own bound.
-        let mut second = never();
+        let mut second = hanging();
         assert!(futures::poll!(&mut second).is_pending());
         assert_eq!(call(&caller, 6).await, Err(Error::Overloaded(node(2))));
         // Another lane has its own bound.
-        let control = caller.call(node(2), Lane::Control, LONG, raft(7)).await;
-        assert_eq!(control, Ok(echo(7)));
+        let control = caller
+            .call(node(2), Lane::Control, LONG_TIMEOUT, raft_request(7))
+            .await;
+        assert_eq!(control, Ok(echo_response(7)));
     };
-    let (first, ()) = tokio::join!(never(), over);
+    let (first, ()) = tokio::join!(hanging(), overload);
     assert_eq!(first, Err(Error::TimedOut(node(2))));
     assert_eq!(
-        *fake.seen.lock(),
-        [NEVER, 7],
+        *fake.received.lock(),
+        [HANGING_REPLICA, 7],
         "what was rejected was never started"
     );
-    listening.stop().await;
+    running.stop().await;
 }
 
 /// Goal: a shard that does not answer leaves room on the link for other shards, and all such shards together leave room
 /// for Raft. Method: requests fill the room of one silent shard after the other; after each, a shard that answers is
 /// called. At the end, with all room for requests used, a Raft call succeeds.
 #[tokio::test(start_paused = true)]
-async fn shards_that_do_not_answer_leave_room_to_others_and_to_raft() {
+async fn unresponsive_shards_leave_capacity_for_other_shards_and_raft() {
     let network = Network::new(
         1,
         LinkLimits {
             open_calls_max: 64,
-            ..bounds()
+            ..limits()
         },
     );
-    network.serve(node(2), Arc::new(Fake::default()));
+    network.serve(node(2), Arc::new(FakeService::default()));
     let links = network.links(node(1), CancellationToken::new());
     let attach = |shard| {
         let request = AttachRequest {
             shard,
             ..AttachRequest::default()
         };
-        links.attach(node(2), LONG, request, push_channel().0)
+        links.attach(node(2), LONG_TIMEOUT, request, push_channel().0)
     };
-    let mut waiting = Vec::new();
-    let mut taken = Vec::new();
-    for silent in [1, 3, 5, 7, 9, 11] {
-        if silent <= 7 {
+    let mut pending = Vec::new();
+    let mut admitted = Vec::new();
+    for hanging_shard in [1, 3, 5, 7, 9, 11] {
+        if hanging_shard <= 7 {
             attach(2).await.expect("there is room to another shard");
         }
-        let before = waiting.len();
+        let before = pending.len();
         loop {
-            let mut asked = attach(silent);
-            match futures::poll!(&mut asked) {
-                Poll::Pending => waiting.push(asked),
+            let mut result = attach(hanging_shard);
+            match futures::poll!(&mut result) {
+                Poll::Pending => pending.push(result),
                 Poll::Ready(rejected) => {
                     assert_eq!(rejected, Err(Error::Overloaded(node(2))));
                     break;
                 }
             }
         }
-        taken.push(waiting.len() - before);
+        admitted.push(pending.len() - before);
     }
-    assert_eq!(taken, [28, 14, 7, 4, 2, 1], "half of what was left");
-    assert_eq!(call(&links, 5).await, Ok(echo(5)));
+    assert_eq!(admitted, [28, 14, 7, 4, 2, 1], "half of what was left");
+    assert_eq!(call(&links, 5).await, Ok(echo_response(5)));
 }
 
 #[tokio::test]
-async fn pushes_and_grants_travel_until_the_attachment_ends() {
-    let (fake, listening, links) = pair().await;
+async fn delivers_pushes_and_grants_until_attachment_ends() {
+    let (fake, running, links) = pair().await;
     let mut events = fake.events();
     let (pushes, mut pushed) = push_channel();
     let (attachment, response) = links
-        .attach(node(2), LONG, AttachRequest::default(), pushes)
+        .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
         .expect("attached");
     assert_eq!(response.error, None);
@@ -657,25 +681,25 @@ async fn pushes_and_grants_travel_until_the_attachment_ends() {
 
     let (pushes, mut pushed) = push_channel();
     let (attachment, _) = links
-        .attach(node(2), LONG, AttachRequest::default(), pushes)
+        .attach(node(2), LONG_TIMEOUT, AttachRequest::default(), pushes)
         .await
         .expect("attached");
-    fake.push(ended(attachment));
+    fake.push(ended_push(attachment));
     assert!(pushed.next().await.is_some(), "the end itself");
     assert!(pushed.next().await.is_none(), "and nothing more");
-    listening.stop().await;
+    running.stop().await;
 }
 
 /// The other node may have made the attachment although its answer never arrived.
 #[tokio::test(start_paused = true)]
-async fn an_attachment_that_nobody_waits_for_is_undone() {
-    let network = Network::new(1, bounds());
-    let fake = Arc::new(Fake::default());
+async fn abandoned_attachment_is_detached() {
+    let network = Network::new(1, limits());
+    let fake = Arc::new(FakeService::default());
     network.serve(node(2), fake.clone());
     let links = network.links(node(1), CancellationToken::new());
     let mut events = fake.events();
     let request = AttachRequest {
-        shard: NEVER as u32,
+        shard: HANGING_REPLICA as u32,
         ..AttachRequest::default()
     };
     let (pushes, mut pushed) = push_channel();
@@ -689,26 +713,26 @@ async fn an_attachment_that_nobody_waits_for_is_undone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_calls_itself_without_a_network() {
-    let network = Network::new(1, bounds());
+async fn node_calls_itself_without_network() {
+    let network = Network::new(1, limits());
     let links = network.links(node(1), CancellationToken::new());
-    let to_itself = || links.call(node(1), Lane::Control, LONG, raft(8));
+    let to_itself = || links.call(node(1), Lane::Control, LONG_TIMEOUT, raft_request(8));
     assert_eq!(
         to_itself().await,
         Err(Error::Unreachable(node(1))),
         "the node does not serve yet"
     );
-    links.serve_here(Arc::new(Fake::default()));
+    links.set_local_service(Arc::new(FakeService::default()));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(to_itself().await, Ok(echo(8)));
+    assert_eq!(to_itself().await, Ok(echo_response(8)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_short_cut_delays_and_a_long_one_breaks() {
-    let network = Network::new(1, bounds());
-    network.serve(node(2), Arc::new(Fake::default()));
+async fn short_partition_delays_and_long_partition_breaks_links() {
+    let network = Network::new(1, limits());
+    network.serve(node(2), Arc::new(FakeService::default()));
     let links = network.links(node(1), CancellationToken::new());
-    network.delay(5..=5);
+    network.set_delay(5..=5);
     call(&links, 5).await.expect("up");
     let started = Instant::now();
     call(&links, 5).await.expect("up");
@@ -719,44 +743,44 @@ async fn a_short_cut_delays_and_a_long_one_breaks() {
     );
 
     for (from, to) in [(node(1), node(2)), (node(2), node(1))] {
-        network.cut(from, to);
+        network.block(from, to);
         let heal = async {
             tokio::time::sleep(Network::BREAK_AFTER / 2).await;
             network.heal();
         };
         let (response, ()) = tokio::join!(call(&links, 6), heal);
-        assert_eq!(response, Ok(echo(6)), "late, and not lost");
+        assert_eq!(response, Ok(echo_response(6)), "late, and not lost");
 
-        network.cut(from, to);
+        network.block(from, to);
         let started = Instant::now();
         assert_eq!(call(&links, 6).await, Err(Error::Unreachable(node(2))));
         assert_eq!(started.elapsed(), Network::BREAK_AFTER);
         network.heal();
-        tokio::time::timeout(LONG, call_until_up(&links))
+        tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
             .await
             .expect("healed");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_breaks_links_until_the_node_serves_again() {
-    let network = Network::new(1, bounds());
-    let fake = Arc::new(Fake::default());
+async fn crash_breaks_links_until_node_serves_again() {
+    let network = Network::new(1, limits());
+    let fake = Arc::new(FakeService::default());
     network.serve(node(2), fake.clone());
     let links = network.links(node(1), CancellationToken::new());
     call(&links, 5).await.expect("up");
     let crash = async { network.crash(node(2)) };
-    let (response, ()) = tokio::join!(call(&links, NEVER), crash);
+    let (response, ()) = tokio::join!(call(&links, HANGING_REPLICA), crash);
     assert_eq!(response, Err(Error::Unreachable(node(2))));
     network.serve(node(2), fake);
-    tokio::time::timeout(LONG, call_until_up(&links))
+    tokio::time::timeout(LONG_TIMEOUT, call_until_up(&links))
         .await
         .expect("served again");
 }
 
 /// Goal: the same seed gives the same arrival times, as a reproducible simulation needs.
 #[test]
-fn the_same_seed_gives_the_same_run() {
+fn same_seed_gives_same_run() {
     let run = |seed| {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -764,9 +788,9 @@ fn the_same_seed_gives_the_same_run() {
             .build()
             .expect("a runtime");
         runtime.block_on(async {
-            let network = Network::new(seed, bounds());
-            network.serve(node(2), Arc::new(Fake::default()));
-            network.delay(1..=50);
+            let network = Network::new(seed, limits());
+            network.serve(node(2), Arc::new(FakeService::default()));
+            network.set_delay(1..=50);
             let links = network.links(node(1), CancellationToken::new());
             let started = Instant::now();
             let mut times = Vec::new();
@@ -782,27 +806,27 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[tokio::test]
-async fn frames_are_bounded_in_messages_and_bytes_and_skip_the_abandoned() {
-    let few = LinkLimits {
+async fn frames_respect_limits_and_skip_abandoned_calls() {
+    let small_limits = LinkLimits {
         frame_messages_max: 4,
         frame_bytes_max: 1024,
-        ..bounds()
+        ..limits()
     };
     let closed = CancellationToken::new();
     let recorder = PrometheusBuilder::new().build_recorder();
     let _guard = ::metrics::set_default_local_recorder(&recorder);
-    let (caller, mut frames) = Caller::new(node(2), &few, closed.clone());
-    let waiting_grants = || {
+    let (caller, mut frames) = Caller::new(node(2), &small_limits, closed.clone());
+    let pending_grants = || {
         let text = recorder.handle().render();
         let mut lines = text.lines();
-        let fill = lines.find_map(|line| line.strip_prefix("roost_peer_pending_grants "));
-        fill.map(str::to_owned)
+        let value = lines.find_map(|line| line.strip_prefix("roost_peer_pending_grants "));
+        value.map(str::to_owned)
     };
     let detach = |attachment| Kind::Detach(Detach { attachment });
     for number in 0..6 {
         caller.detach(number);
     }
-    assert_eq!(waiting_grants().as_deref(), Some("6"));
+    assert_eq!(pending_grants().as_deref(), Some("6"));
     let large = Kind::Push(Push {
         push: Some(PushKind::Ended(Ended {
             leader: "x".repeat(5000),
@@ -810,12 +834,12 @@ async fn frames_are_bounded_in_messages_and_bytes_and_skip_the_abandoned() {
         })),
         ..Push::default()
     });
-    caller.send(large, Credit::Covered);
+    caller.send(large, Credit::NoPermit);
     let credits = Credits::new(1);
-    let credit = Arc::new(credits.take(&Request::default()).expect("free"));
+    let credit = Arc::new(credits.try_acquire(&Request::default()).expect("free"));
     caller.send(detach(99), Credit::Call(credit.clone()));
     drop(credit);
-    caller.send(detach(7), Credit::Covered);
+    caller.send(detach(7), Credit::NoPermit);
 
     let mut sizes = Vec::new();
     while sizes.iter().sum::<usize>() < 8 {
@@ -826,13 +850,13 @@ async fn frames_are_bounded_in_messages_and_bytes_and_skip_the_abandoned() {
         [4, 2, 1, 1],
         "four, the rest taken with the large one, the large one alone, the last"
     );
-    assert_eq!(waiting_grants().as_deref(), Some("0"));
+    assert_eq!(pending_grants().as_deref(), Some("0"));
     assert!(
-        credits.take(&Request::default()).is_some(),
+        credits.try_acquire(&Request::default()).is_some(),
         "given back with the abandoned call"
     );
-    let waiting = futures::poll!(frames.next());
-    assert!(waiting.is_pending());
+    let pending = futures::poll!(frames.next());
+    assert!(pending.is_pending());
     closed.cancel();
     assert!(frames.next().await.is_none());
 }

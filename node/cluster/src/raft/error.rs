@@ -47,7 +47,7 @@ pub enum ReadError {
 
 /// Why a group could not be initialized with its first members.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FoundError {
+pub enum InitError {
     /// The list of members does not contain this replica.
     #[error("the founding members do not include this replica")]
     NotAMember,
@@ -64,14 +64,14 @@ pub struct Stopped;
 /// The first error in a group's log or state. openraft stops the group when it gets the error, but loses the kind of the error.
 /// So the error is kept here.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Fault(Arc<Mutex<Option<storage::Error>>>);
+pub(super) struct FirstError(Arc<Mutex<Option<storage::Error>>>);
 
-impl Fault {
-    pub(super) fn note(&self, error: &storage::Error) {
+impl FirstError {
+    pub(super) fn record(&self, error: &storage::Error) {
         self.0.lock().get_or_insert_with(|| error.clone());
     }
 
-    pub(super) fn first(&self) -> Option<storage::Error> {
+    pub(super) fn get(&self) -> Option<storage::Error> {
         self.0.lock().clone()
     }
 }
@@ -86,11 +86,11 @@ pub(super) fn failure(reason: Reason, message: &str) -> Failure {
 }
 
 /// The answer to a request that cannot be decoded.
-pub(super) fn rejected(error: storage::Error) -> Failure {
+pub(super) fn decode_failure(error: storage::Error) -> Failure {
     failure(Reason::Internal, &error.to_string())
 }
 
 /// The answer of a replica that has stopped, or stops because of this error.
-pub(super) fn stopped(error: impl Display) -> Failure {
+pub(super) fn stopped_failure(error: impl Display) -> Failure {
     failure(Reason::NoReplica, &error.to_string())
 }

@@ -7,9 +7,9 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_state::storage::memory::MemoryStore;
 
-use super::apply::States;
-use super::snapshot::{Chunk, ChunkAnswer, ChunkWriter};
-use super::types::codec::{Code, decode, decode_message, encode};
+use super::apply::StateGenerations;
+use super::snapshot::{Chunk, ChunkResponse, ChunkWriter};
+use super::types::codec::{Codec, decode, decode_message, encode};
 use super::types::{
     AppendRequest, AppendResponse, BatchBytes, Entry, LogId, Membership, Payload, Progress,
     StoredMembership, Vote, VoteRequest, VoteResponse,
@@ -21,10 +21,10 @@ use super::types::{
 /// When a value changes if it is encoded and decoded again.
 pub fn raft_value(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
-    returns::<Entry>(&bytes);
-    returns::<LogId>(&bytes);
-    returns::<Progress>(&bytes);
-    returns::<Vote>(&bytes);
+    assert_round_trip::<Entry>(&bytes);
+    assert_round_trip::<LogId>(&bytes);
+    assert_round_trip::<Progress>(&bytes);
+    assert_round_trip::<Vote>(&bytes);
 }
 
 /// Valid inputs of [`raft_value`].
@@ -48,22 +48,22 @@ pub fn raft_values() -> Vec<Vec<u8>> {
 pub fn raft_message(bytes: &[u8]) {
     let mut message = BytesMut::from(bytes);
     message.put_u32(crc32c::crc32c(bytes));
-    let damaged_bit = bytes.len() * 5 % (message.len() * 8);
-    let mut damaged = message.clone();
-    damaged[damaged_bit / 8] ^= 1 << (damaged_bit % 8);
-    let rejected = decode_message::<Vote>("message", damaged.freeze());
-    assert!(rejected.is_err(), "a damaged message is accepted");
+    let flipped_bit = bytes.len() * 5 % (message.len() * 8);
+    let mut corrupt = message.clone();
+    corrupt[flipped_bit / 8] ^= 1 << (flipped_bit % 8);
+    let result = decode_message::<Vote>("message", corrupt.freeze());
+    assert!(result.is_err(), "a damaged message is accepted");
 
     let message = message.freeze();
     let bytes = message.slice(..bytes.len());
-    returns::<AppendRequest>(&bytes);
-    returns::<AppendResponse>(&bytes);
-    returns::<VoteRequest>(&bytes);
-    returns::<VoteResponse>(&bytes);
-    returns::<ChunkAnswer>(&bytes);
+    assert_round_trip::<AppendRequest>(&bytes);
+    assert_round_trip::<AppendResponse>(&bytes);
+    assert_round_trip::<VoteRequest>(&bytes);
+    assert_round_trip::<VoteResponse>(&bytes);
+    assert_round_trip::<ChunkResponse>(&bytes);
     if let Ok(chunk) = decode_message::<Chunk>("message", message) {
-        returns::<Chunk>(&bytes);
-        receive(chunk);
+        assert_round_trip::<Chunk>(&bytes);
+        receive_snapshot(chunk);
     }
 }
 
@@ -100,24 +100,25 @@ pub fn raft_messages() -> Vec<Vec<u8>> {
         encode(&VoteRequest { vote, last_log_id }),
         encode(&granted),
         encode(&chunk),
-        encode(&ChunkAnswer::Rejected("no room".to_owned())),
+        encode(&ChunkResponse::Rejected("no room".to_owned())),
     ];
     messages.iter().map(|message| message.to_vec()).collect()
 }
 
 /// Encodings are compared, because some lists are sorted when they are decoded.
-fn returns<T: Code>(bytes: &Bytes) {
+fn assert_round_trip<T: Codec>(bytes: &Bytes) {
     if let Ok(value) = decode::<T>("value", bytes.clone()) {
         let encoded = encode(&value);
-        let again: T = decode("value", encoded.clone()).expect("it was just encoded");
-        assert_eq!(encode(&again), encoded, "the value changes");
+        let decoded: T = decode("value", encoded.clone()).expect("it was just encoded");
+        assert_eq!(encode(&decoded), encoded, "the value changes");
     }
 }
 
 /// Receives a snapshot that begins with this chunk.
-fn receive(chunk: Chunk) {
+fn receive_snapshot(chunk: Chunk) {
     let store = Arc::new(MemoryStore::new());
-    let states = States::open(store, ShardId(0), ReplicaId(1)).expect("the store is empty");
+    let states =
+        StateGenerations::open(store, ShardId(0), ReplicaId(1)).expect("the store is empty");
     let mut writer = ChunkWriter::new(states.reserve(), &chunk);
     // The chunk may be rejected.
     let _ = writer.accept(&states, chunk);

@@ -36,13 +36,13 @@ mod types;
 mod tests;
 
 pub use apply::{EffectSink, View};
-pub use error::{FoundError, ProposeError, ReadError, Stopped};
+pub use error::{InitError, ProposeError, ReadError, Stopped};
 pub use group::{
-    ChangeError, Copies, Failed, GroupConfig, Lead, LogEnd, Members, RaftGroup, Role, State,
-    StateWatch, Step, heartbeat,
+    ChangeError, DesiredReplicas, GroupConfig, GroupFailure, LeaderInfo, LogEnd, Members,
+    MembershipStep, RaftGroup, Role, State, StateWatch, heartbeat,
 };
-pub use log::Keep;
+pub use log::LogRetention;
 pub use recovery::{Import, Survivor, recover};
-pub use snapshot::{Export, ExportedRows, Receiving, SNAPSHOTS_MAX, SnapshotLimits};
+pub use snapshot::{Export, ExportedRows, ReceiveProgress, SNAPSHOTS_MAX, SnapshotLimits};
 pub use timing::Timing;
 pub use types::seed;

@@ -17,7 +17,7 @@ use roost_state::shard::{Leap, Machine, Txn};
 use roost_state::storage::keys::{Key, replica_log_range, replica_state_range};
 use roost_state::storage::{Batch, Column, Error, Store};
 
-use super::apply::{Applier, States, View};
+use super::apply::{Applier, StateGenerations, View};
 use super::log::{self, LogStore};
 use super::snapshot::{self, Chunk, ChunkWriter};
 use super::types::codec::decode_message;
@@ -53,27 +53,27 @@ pub struct Survivor {
 pub async fn recover(survivor: Survivor) -> Result<(), Error> {
     let (store, syncer) = (survivor.store.clone(), survivor.syncer.clone());
     // This removes what an unfinished attempt has left.
-    let old = States::open(store.clone(), survivor.shard, survivor.replica)?;
+    let old = StateGenerations::open(store.clone(), survivor.shard, survivor.replica)?;
     let applied = old.progress()?.applied;
     let log = LogStore::open(survivor.replica, store, syncer, 0, applied).await?;
-    let written = log.clone();
-    let made = tokio::task::spawn_blocking(move || survivor.replace(&old, &log));
-    made.await.map_err(|error| Error::Io {
+    let log_handle = log.clone();
+    let task = tokio::task::spawn_blocking(move || survivor.replace(&old, &log));
+    task.await.map_err(|error| Error::Io {
         action: "copying a replica",
         message: error.to_string(),
     })??;
-    written.sync().await
+    log_handle.sync().await
 }
 
 impl Survivor {
-    fn replace(&self, old: &States, log: &LogStore) -> Result<(), Error> {
+    fn replace(&self, old: &StateGenerations, log: &LogStore) -> Result<(), Error> {
         let successor = self.replica.successor();
-        let states = States::open(self.store.clone(), self.shard, successor)?;
+        let states = StateGenerations::open(self.store.clone(), self.shard, successor)?;
         let states = Arc::new(states);
         let last = self.copy(old, log, &states)?;
         renumber(&states, &*self.machine, self.leap)?;
         let term = log.vote().leader_id.term.max(last.leader_id.term) + self.leap.distance;
-        let mut batch = lead_alone(&states, self.shard, self.node, last, term);
+        let mut batch = single_member_batch(&states, self.shard, self.node, last, term);
         batch.delete_range(Column::Log, replica_log_range(self.replica));
         batch.delete_range(Column::State, replica_state_range(self.replica));
         let retired = LocalReplica {
@@ -87,8 +87,13 @@ impl Survivor {
     }
 
     /// Copies the state, and applies the rest of the log to the copy. Returns the last entry.
-    fn copy(&self, old: &States, log: &LogStore, to: &Arc<States>) -> Result<LogId, Error> {
-        let frozen = old.freeze()?;
+    fn copy(
+        &self,
+        old: &StateGenerations,
+        log: &LogStore,
+        to: &Arc<StateGenerations>,
+    ) -> Result<LogId, Error> {
+        let frozen = old.snapshot()?;
         let applied = frozen.progress.applied;
         let mut next = applied.map_or(0, |applied| applied.index + 1);
         snapshot::copy(frozen, to.home(), to)?;
@@ -99,7 +104,7 @@ impl Survivor {
             let entries = log.read(next.., ENTRIES_BYTES_MAX)?;
             let Some(last) = entries.last() else { break };
             next = last.log_id.index + 1;
-            applier.take(entries)?;
+            applier.submit(entries)?;
         }
         let last = applier.progress()?.applied;
         last.ok_or_else(|| Error::Corrupt {
@@ -112,7 +117,7 @@ impl Survivor {
 /// Writes the chunks of an [`Export`](super::Export) as the state of a new replica, in a store that no node uses.
 pub struct Import {
     shard: ShardId,
-    states: States,
+    states: StateGenerations,
     writer: Option<ChunkWriter>,
     /// The last entry in the state, once it is complete.
     last: Option<LogId>,
@@ -126,7 +131,7 @@ impl Import {
     pub fn new(store: Arc<dyn Store>, shard: ShardId, replica: ReplicaId) -> Result<Self, Error> {
         Ok(Self {
             shard,
-            states: States::open(store, shard, replica)?,
+            states: StateGenerations::open(store, shard, replica)?,
             writer: None,
             last: None,
         })
@@ -138,8 +143,8 @@ impl Import {
     /// A chunk that is damaged or out of order, and errors of the store.
     pub fn accept(&mut self, chunk: Bytes) -> Result<(), Error> {
         let chunk: Chunk = decode_message("chunk of a snapshot", chunk)?;
-        let begin = || ChunkWriter::new(self.states.home(), &chunk);
-        let writer = self.writer.get_or_insert_with(begin);
+        let new_writer = || ChunkWriter::new(self.states.home(), &chunk);
+        let writer = self.writer.get_or_insert_with(new_writer);
         let received = writer.accept(&self.states, chunk)?;
         self.last = received.and_then(|received| received.progress.applied);
         Ok(())
@@ -156,12 +161,12 @@ impl Import {
         machine: &dyn Machine,
         leap: Leap,
     ) -> Result<(View, (u64, u64)), Error> {
-        let incomplete = || snapshot::reject("its last chunk is missing");
+        let incomplete = || snapshot::corrupt_snapshot("its last chunk is missing");
         let last = self.last.ok_or_else(incomplete)?;
         let view = self.states.view();
         renumber(&self.states, machine, leap)?;
         let term = last.leader_id.term + leap.distance;
-        let batch = lead_alone(&self.states, self.shard, node, last, term);
+        let batch = single_member_batch(&self.states, self.shard, node, last, term);
         self.states.write(batch)?;
         Ok((view, (last.leader_id.term, last.index)))
     }
@@ -169,14 +174,21 @@ impl Import {
 
 /// The log and the row of a replica whose state ends with `last`, and that leads a new group alone. `term` must be far ahead: epochs of
 /// sessions begin with the term, and the lost replicas may have been some terms further.
-fn lead_alone(states: &States, shard: ShardId, node: NodeId, last: LogId, term: u64) -> Batch {
+fn single_member_batch(
+    states: &StateGenerations,
+    shard: ShardId,
+    node: NodeId,
+    last: LogId,
+    term: u64,
+) -> Batch {
     let replica = states.home().replica;
     let members = BTreeMap::from([(replica.0, node)]);
     let first = Entry {
         log_id: LogId::new(CommittedLeaderId::new(term, replica.0), last.index + 1),
         payload: Payload::Membership(Membership::new(vec![BTreeSet::from([replica.0])], members)),
     };
-    let mut batch = log::behind(replica, last, Vote::new_committed(term, replica.0), &first);
+    let mut batch =
+        log::initial_log_batch(replica, last, Vote::new_committed(term, replica.0), &first);
     let row = LocalReplica {
         replica: replica.0,
         shard: shard.0,
@@ -188,7 +200,7 @@ fn lead_alone(states: &States, shard: ShardId, node: NodeId, last: LogId, term: 
     batch
 }
 
-fn renumber(states: &States, machine: &dyn Machine, leap: Leap) -> Result<(), Error> {
+fn renumber(states: &StateGenerations, machine: &dyn Machine, leap: Leap) -> Result<(), Error> {
     let mut after = None;
     loop {
         let view = states.view();

@@ -15,9 +15,9 @@ pub struct Timing {
     /// A disk with a slower sync counts as hanging.
     pub sync_max: Duration,
     /// Time-out for one chunk of a snapshot; for the last chunk that includes a sync.
-    pub snapshot_chunk: Duration,
+    pub snapshot_chunk_timeout: Duration,
     /// Time-out for one whole snapshot. Until then it keeps deleted rows on the sender's disk.
-    pub snapshot_life: Duration,
+    pub snapshot_lifetime: Duration,
 }
 
 impl Timing {
@@ -27,8 +27,8 @@ impl Timing {
         election_min: Duration::from_millis(200),
         election_max: Duration::from_millis(300),
         sync_max: Duration::from_millis(600),
-        snapshot_chunk: Duration::from_secs(5),
-        snapshot_life: Duration::from_secs(600),
+        snapshot_chunk_timeout: Duration::from_secs(5),
+        snapshot_lifetime: Duration::from_secs(600),
     };
 
     /// All times that follow from the minimum time for an election.
@@ -44,37 +44,37 @@ impl Timing {
             election_min,
             election_max,
             sync_max,
-            snapshot_chunk: Self::LOCAL.snapshot_chunk.max(sync_max * 2),
+            snapshot_chunk_timeout: Self::LOCAL.snapshot_chunk_timeout.max(sync_max * 2),
             ..Self::LOCAL
         }
     }
 
     /// How long a replica must be without a sign of a leader before it grants a pre-vote. This is a little longer than the time
     /// for which openraft grants no vote, so that the vote is granted after the pre-vote.
-    pub(super) fn quiet(&self) -> Duration {
+    pub(super) fn pre_vote_silence_min(&self) -> Duration {
         self.election_min * 5 / 4
     }
 
     /// How long a replica waits without a sign of a leader before it sends a pre-vote request, without the random part
     /// ([`Timing::spread`]). The wait is longer if the leader's node is still connected: the leader or the network may
     /// only be slow.
-    pub(super) fn patience(&self, is_connected: bool) -> Duration {
+    pub(super) fn election_timeout(&self, is_connected: bool) -> Duration {
         if is_connected {
             self.election_max * 2
         } else {
-            self.quiet()
+            self.pre_vote_silence_min()
         }
     }
 
     /// Upper limit of the random time that is added to each [`Timing::patience`], so that two survivors seldom start an
     /// election at once.
-    pub(super) fn spread(&self) -> Duration {
+    pub(super) fn election_jitter(&self) -> Duration {
         self.election_max - self.election_min
     }
 
     /// How long a voter may take to answer a candidate. Its vote may wait for a sync that is running, and then for its own
     /// sync.
-    pub(super) fn vote_max(&self) -> Duration {
+    pub(super) fn vote_timeout(&self) -> Duration {
         self.election_min + self.sync_max * 2
     }
 
@@ -96,7 +96,7 @@ impl Timing {
 
     /// If a receiver has had no chunk of a snapshot for this long, the sender has given up.
     pub(super) fn snapshot_silence_max(&self) -> Duration {
-        (self.snapshot_chunk + self.backoff()) * (CHUNK_TRIES_MAX + 1)
+        (self.snapshot_chunk_timeout + self.backoff()) * (CHUNK_ATTEMPTS_MAX + 1)
     }
 }
 
@@ -105,4 +105,4 @@ impl Timing {
 const HEARTBEAT_MAX: Duration = Duration::from_millis(300);
 
 /// How often a chunk of a snapshot is sent before the transfer is given up.
-pub(super) const CHUNK_TRIES_MAX: u32 = 3;
+pub(super) const CHUNK_ATTEMPTS_MAX: u32 = 3;

@@ -11,19 +11,22 @@ use roost_proto::storage::job::Job;
 use roost_proto::storage::{FinishJob, Register, RequestPin, SetPush, Suspend};
 
 use super::*;
-use crate::testing::{add, leader, messages, parts, propose};
+use crate::testing::{add, leader, messages, propose, replica_config};
 
 const PHONE: &str = "+4915112345678";
 
 async fn register(replica: &Replica, number: u8) {
     let request = bytes::Bytes::from(vec![number; 32]);
-    let ask = RequestPin {
+    let request_pin = RequestPin {
         call: 1,
         user: PHONE.to_owned(),
         request: request.clone(),
         network: number.into(),
     };
-    replica.propose(Command::RequestPin(ask)).await.unwrap();
+    replica
+        .propose(Command::RequestPin(request_pin))
+        .await
+        .unwrap();
     let jobs = reader(&replica.view()).due_jobs(u64::MAX, None, 9).unwrap();
     let mut pins = jobs.iter().filter_map(|(_, job)| match &job.job {
         Some(Job::SendPin(pin)) => Some(pin),
@@ -56,9 +59,9 @@ async fn log_in(replica: &Replica, device: u32, key: u8) -> Option<Code> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_right_key_is_told_why_a_device_may_not_log_in() {
+async fn login_rejection_reason_requires_correct_key() {
     let group = leader().await;
-    let replica = Replica::start(group.replica(), parts(&group));
+    let replica = Replica::start(group.replica(), replica_config(&group));
     register(&replica, 1).await;
     assert_eq!(log_in(&replica, 1, 1).await, None);
     register(&replica, 2).await;
@@ -82,62 +85,62 @@ async fn only_the_right_key_is_told_why_a_device_may_not_log_in() {
 
 /// Goal: the worker gets each job once, and again if it does not finish it within a minute.
 #[tokio::test(start_paused = true)]
-async fn a_job_is_handed_out_again_only_after_a_while() {
+async fn job_is_redispatched_only_after_timeout() {
     let group = leader().await;
-    let (jobs, mut waiting) = JobQueues::new();
-    let parts = Parts {
+    let (jobs, mut receiver) = JobQueues::new();
+    let parts = ReplicaConfig {
         external_jobs: jobs,
-        ..parts(&group)
+        ..replica_config(&group)
     };
     let replica = Replica::start(group.replica(), parts);
-    let mut waiting = waiting.remove(0);
+    let mut receiver = receiver.remove(0);
     register(&replica, 1).await;
-    let first = waiting.recv().await.unwrap();
+    let first = receiver.recv().await.unwrap();
     assert!(matches!(&first.job.job, Some(Job::SendPin(pin)) if pin.user == PHONE));
     tokio::time::sleep(std::time::Duration::from_secs(50)).await;
-    assert!(waiting.try_recv().is_err());
-    assert_eq!(waiting.recv().await, Some(first.clone()));
+    assert!(receiver.try_recv().is_err());
+    assert_eq!(receiver.recv().await, Some(first.clone()));
     let finish = FinishJob {
         job: Some(first.id),
         ..FinishJob::default()
     };
     replica.propose(Command::FinishJob(finish)).await.unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(200)).await;
-    assert!(waiting.try_recv().is_err());
+    assert!(receiver.try_recv().is_err());
 }
 
 /// Goal: a device that is away is woken for a message, also by a leader that has not seen the message arrive.
 #[tokio::test(start_paused = true)]
-async fn a_device_that_is_away_is_woken() {
+async fn offline_device_gets_push_notification() {
     let group = leader().await;
-    let set = Command::SetPush(SetPush {
+    let set_push = Command::SetPush(SetPush {
         user: "bob".to_owned(),
         by_device: 1,
         service: PushService::Webhook.into(),
         token: "phone".to_owned(),
     });
-    propose(&group, vec![add("bob"), set, messages("bob", 1..=1)]).await;
-    let (jobs, mut waiting) = JobQueues::new();
-    let parts = Parts {
+    propose(&group, vec![add("bob"), set_push, messages("bob", 1..=1)]).await;
+    let (jobs, mut receiver) = JobQueues::new();
+    let parts = ReplicaConfig {
         external_jobs: jobs,
-        ..parts(&group)
+        ..replica_config(&group)
     };
     let replica = Replica::start(group.replica(), parts);
-    let mut waiting = waiting.remove(PushService::Webhook as usize);
+    let mut receiver = receiver.remove(PushService::Webhook as usize);
     tokio::time::sleep(std::time::Duration::from_secs(25)).await;
-    assert!(waiting.try_recv().is_err(), "its client may still attach");
-    let woken = waiting.recv().await.unwrap();
-    assert!(matches!(&woken.job.job, Some(Job::Wake(wake)) if wake.user == "bob"));
+    assert!(receiver.try_recv().is_err(), "its client may still attach");
+    let push_job = receiver.recv().await.unwrap();
+    assert!(matches!(&push_job.job.job, Some(Job::Wake(wake)) if wake.user == "bob"));
     let finish = FinishJob {
-        job: Some(woken.id),
+        job: Some(push_job.id),
         ..FinishJob::default()
     };
     replica.propose(Command::FinishJob(finish)).await.unwrap();
     replica.propose(messages("bob", 2..=2)).await.unwrap();
-    replica.perform(Effects {
-        asleep: vec![(UserId::parse("bob").unwrap(), DeviceId(1))],
+    replica.apply_effects(Effects {
+        push_candidates: vec![(UserId::parse("bob").unwrap(), DeviceId(1))],
         ..Effects::default()
     });
     tokio::time::sleep(std::time::Duration::from_secs(200)).await;
-    assert!(waiting.try_recv().is_err(), "once is enough");
+    assert!(receiver.try_recv().is_err(), "once is enough");
 }

@@ -21,17 +21,17 @@ use super::{Error, Replica, Replicas};
 use crate::raft::Export;
 
 /// How long a leader waits for the second step.
-const HOLD_FOR: Duration = Duration::from_secs(10);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Cuts that a replica remembers. A further one ends the oldest.
-const CUTS_MAX: usize = 4;
+const BACKUP_SNAPSHOTS_MAX: usize = 4;
 
 /// The newest cuts of one replica, each with its id.
 #[derive(Default)]
-pub(super) struct Cuts(Mutex<VecDeque<(u64, Cut)>>);
+pub(super) struct BackupSnapshots(Mutex<VecDeque<(u64, SnapshotPhase)>>);
 
 #[derive(Clone)]
-enum Cut {
+enum SnapshotPhase {
     /// Outboxes are not trimmed.
     Holding {
         term: u64,
@@ -44,52 +44,61 @@ struct Frozen {
     /// `None` after its last chunk, and when its time is over.
     export: Option<Export>,
     /// The chunks that were read so far, and the last of them, whose answer may be lost.
-    read: u32,
-    last: Bytes,
+    chunks_read: u32,
+    last_chunk: Bytes,
 }
 
-impl Cuts {
-    fn get(&self, id: u64) -> Option<Cut> {
-        let cuts = self.0.lock();
-        let found = cuts.iter().find(|(known, _)| *known == id);
-        found.map(|(_, cut)| cut.clone())
+impl BackupSnapshots {
+    fn get(&self, id: u64) -> Option<SnapshotPhase> {
+        let snapshots = self.0.lock();
+        let found = snapshots.iter().find(|(other_id, _)| *other_id == id);
+        found.map(|(_, phase)| phase.clone())
     }
 
-    fn set(&self, id: u64, cut: Cut) {
-        let mut cuts = self.0.lock();
-        cuts.retain(|(known, _)| *known != id);
-        if cuts.len() == CUTS_MAX {
-            cuts.pop_front();
+    fn set(&self, id: u64, phase: SnapshotPhase) {
+        let mut snapshots = self.0.lock();
+        snapshots.retain(|(other_id, _)| *other_id != id);
+        if snapshots.len() == BACKUP_SNAPSHOTS_MAX {
+            snapshots.pop_front();
         }
-        cuts.push_back((id, cut));
+        snapshots.push_back((id, phase));
     }
 }
 
 impl Replica {
     /// Whether outboxes must not be trimmed now.
     #[must_use]
-    pub fn holds_outboxes(&self) -> bool {
-        let holds =
-            |cut: &Cut| matches!(cut, Cut::Holding { until, .. } if Instant::now() < *until);
-        self.cuts.0.lock().iter().any(|(_, cut)| holds(cut))
+    pub fn is_outbox_trim_paused(&self) -> bool {
+        let is_holding = |phase: &SnapshotPhase| matches!(phase, SnapshotPhase::Holding { until, .. } if Instant::now() < *until);
+        self.backup_snapshots
+            .0
+            .lock()
+            .iter()
+            .any(|(_, phase)| is_holding(phase))
     }
 
     /// One step of a cut. A repeated step changes nothing.
-    pub(super) async fn cut(&self, step: PrepareBackup) -> Result<PrepareBackupResponse, Error> {
+    pub(super) async fn prepare_backup(
+        &self,
+        request: PrepareBackup,
+    ) -> Result<PrepareBackupResponse, Error> {
         self.barrier.confirm().await?;
-        self.wait_for_time()?;
-        let term = self.term_led()?;
-        let is_done = match (self.cuts.get(step.snapshot_id), step.freeze) {
+        self.check_clock_settled()?;
+        let term = self.leader_term()?;
+        let is_done = match (
+            self.backup_snapshots.get(request.snapshot_id),
+            request.freeze,
+        ) {
             (None, false) => {
-                let until = Instant::now() + HOLD_FOR;
-                self.cuts
-                    .set(step.snapshot_id, Cut::Holding { term, until });
+                let until = Instant::now() + HOLD_TIMEOUT;
+                self.backup_snapshots
+                    .set(request.snapshot_id, SnapshotPhase::Holding { term, until });
                 true
             }
-            (Some(Cut::Holding { term, until }), true) => {
-                self.freeze(step.snapshot_id, term, until)?
+            (Some(SnapshotPhase::Holding { term, until }), true) => {
+                self.freeze(request.snapshot_id, term, until)?
             }
-            (known, _) => known.is_some(),
+            (existing, _) => existing.is_some(),
         };
         let node = self.leader.borrow().ok_or_else(|| self.not_leader())?;
         Ok(PrepareBackupResponse {
@@ -98,7 +107,7 @@ impl Replica {
             } else {
                 String::new()
             },
-            time_ms: self.clock.now().for_clients_ms(self.dedup_window_ms),
+            time_ms: self.clock.now().client_time_ms(self.dedup_window_ms),
         })
     }
 
@@ -107,16 +116,16 @@ impl Replica {
         let export = self
             .group
             .export()
-            .map_err(|error| self.read_failed(error))?;
-        let is_held = self.cuts.get(id).is_some() && Instant::now() < until;
+            .map_err(|error| self.handle_read_error(error))?;
+        let is_held = self.backup_snapshots.get(id).is_some() && Instant::now() < until;
         if !is_held || export.leader() != Some((term, self.id)) {
             return Ok(false);
         }
-        let expires = export.expires();
+        let expires = export.expires_at();
         let frozen = Arc::new(Mutex::new(Frozen {
             export: Some(export),
-            read: 0,
-            last: Bytes::new(),
+            chunks_read: 0,
+            last_chunk: Bytes::new(),
         }));
         let (stop, weak) = (self.stop.clone(), Arc::downgrade(&frozen));
         tokio::spawn(async move {
@@ -125,35 +134,36 @@ impl Replica {
                 frozen.lock().export = None;
             }
         });
-        self.cuts.set(id, Cut::Frozen(frozen));
+        self.backup_snapshots.set(id, SnapshotPhase::Frozen(frozen));
         Ok(true)
     }
 
-    fn read_frozen(&self, request: &ReadSnapshotChunk) -> Result<Bytes, Error> {
-        let Some(Cut::Frozen(frozen)) = self.cuts.get(request.snapshot_id) else {
+    fn read_snapshot_chunk(&self, request: &ReadSnapshotChunk) -> Result<Bytes, Error> {
+        let Some(SnapshotPhase::Frozen(frozen)) = self.backup_snapshots.get(request.snapshot_id)
+        else {
             return Err(Error::NoReplica);
         };
         let frozen = &mut *frozen.lock();
-        if request.number.checked_add(1) == Some(frozen.read) {
-            return Ok(frozen.last.clone());
+        if request.number.checked_add(1) == Some(frozen.chunks_read) {
+            return Ok(frozen.last_chunk.clone());
         }
-        if request.number != frozen.read {
+        if request.number != frozen.chunks_read {
             return Err(Error::NoReplica);
         }
         let Some(export) = &mut frozen.export else {
-            let why = "the states were not read within a sixth of storage.purge_deadline_ms: raise that or raft.snapshot_bytes_per_second, or \
+            let reason = "the states were not read within a sixth of storage.purge_deadline_ms: raise that or raft.snapshot_bytes_per_second, or \
                        write the backup to a faster place";
-            return Err(Error::Internal(why.to_owned()));
+            return Err(Error::Internal(reason.to_owned()));
         };
         let chunk = export
             .next_chunk()
-            .map_err(|error| self.read_failed(error))?;
+            .map_err(|error| self.handle_read_error(error))?;
         if chunk.is_none() {
             frozen.export = None;
         }
-        frozen.read += 1;
-        frozen.last = chunk.unwrap_or_default();
-        Ok(frozen.last.clone())
+        frozen.chunks_read += 1;
+        frozen.last_chunk = chunk.unwrap_or_default();
+        Ok(frozen.last_chunk.clone())
     }
 }
 
@@ -163,10 +173,13 @@ impl Replicas {
     /// # Errors
     /// [`Error::NoReplica`] if the state is not here any more, for instance after a restart. [`Error::Internal`] if its time is over, or it
     /// is damaged.
-    pub async fn read_frozen(&self, request: ReadSnapshotChunk) -> Result<SnapshotChunk, Error> {
+    pub async fn read_snapshot_chunk(
+        &self,
+        request: ReadSnapshotChunk,
+    ) -> Result<SnapshotChunk, Error> {
         let replica = self.get(ShardId(request.shard)).ok_or(Error::NoReplica)?;
-        let chunk = replica.read_frozen(&request)?;
-        self.pace().wait(chunk.len()).await;
+        let chunk = replica.read_snapshot_chunk(&request)?;
+        self.snapshot_throttle().wait(chunk.len()).await;
         Ok(SnapshotChunk { chunk })
     }
 }
@@ -175,28 +188,28 @@ impl Replicas {
 mod tests {
     use super::*;
     use crate::raft::ExportedRows;
-    use crate::testing::{add, leader, parts};
+    use crate::testing::{add, leader, replica_config};
 
     async fn replica() -> Arc<Replica> {
         let group = leader().await;
-        let replica = Replica::start(group.replica(), parts(&group));
+        let replica = Replica::start(group.replica(), replica_config(&group));
         // The replica learns that it leads.
         tokio::task::yield_now().await;
         replica
     }
 
-    async fn step(replica: &Replica, cut: u64, freezes: bool) -> bool {
+    async fn prepare(replica: &Replica, snapshot_id: u64, freeze: bool) -> bool {
         let response = replica
-            .cut(PrepareBackup {
-                snapshot_id: cut,
-                freeze: freezes,
+            .prepare_backup(PrepareBackup {
+                snapshot_id,
+                freeze,
             })
             .await;
         !response.expect("it leads").node.is_empty()
     }
 
     fn chunk(replica: &Replica, number: u32) -> Result<Bytes, Error> {
-        replica.read_frozen(&ReadSnapshotChunk {
+        replica.read_snapshot_chunk(&ReadSnapshotChunk {
             shard: 0,
             snapshot_id: 1,
             number,
@@ -204,43 +217,45 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn outboxes_are_held_between_the_steps_and_later_commands_are_not_in_the_state() {
+    async fn pauses_trimming_between_phases_and_excludes_later_commands() {
         let replica = replica().await;
-        assert!(step(&replica, 1, false).await && replica.holds_outboxes());
+        assert!(prepare(&replica, 1, false).await && replica.is_outbox_trim_paused());
         replica.propose(add("alice")).await.expect("it leads");
-        assert!(step(&replica, 1, true).await && !replica.holds_outboxes());
+        assert!(prepare(&replica, 1, true).await && !replica.is_outbox_trim_paused());
         replica.propose(add("bob")).await.expect("it leads");
-        assert!(step(&replica, 1, true).await, "the answer was lost");
+        assert!(prepare(&replica, 1, true).await, "the answer was lost");
 
         let first = chunk(&replica, 0).expect("it is frozen");
         assert_eq!(chunk(&replica, 0).expect("the answer was lost"), first);
-        let read = ExportedRows::of(first).expect("a chunk");
-        let has = |name: &[u8]| read.rows.iter().any(|(key, _)| key.ends_with(name));
-        assert!(read.is_last && has(b"alice\0") && !has(b"bob\0"));
+        let exported = ExportedRows::decode(first).expect("a chunk");
+        let contains = |name: &[u8]| exported.rows.iter().any(|(key, _)| key.ends_with(name));
+        assert!(exported.is_last && contains(b"alice\0") && !contains(b"bob\0"));
         assert!(chunk(&replica, 1).expect("the end").is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_frozen_without_a_hold_that_has_lasted() {
+    async fn freeze_requires_uninterrupted_hold() {
         let replica = replica().await;
-        assert!(!step(&replica, 1, true).await, "another leader has held");
-        assert!(step(&replica, 2, false).await);
-        tokio::time::sleep(HOLD_FOR).await;
-        assert!(!replica.holds_outboxes() && !step(&replica, 2, true).await);
+        assert!(!prepare(&replica, 1, true).await, "another leader has held");
+        assert!(prepare(&replica, 2, false).await);
+        tokio::time::sleep(HOLD_TIMEOUT).await;
+        assert!(!replica.is_outbox_trim_paused() && !prepare(&replica, 2, true).await);
         let (term, until) = (
-            replica.term_led().expect("it leads") - 1,
-            Instant::now() + HOLD_FOR,
+            replica.leader_term().expect("it leads") - 1,
+            Instant::now() + HOLD_TIMEOUT,
         );
-        replica.cuts.set(3, Cut::Holding { term, until });
-        assert!(!step(&replica, 3, true).await, "another term has begun");
+        replica
+            .backup_snapshots
+            .set(3, SnapshotPhase::Holding { term, until });
+        assert!(!prepare(&replica, 3, true).await, "another term has begun");
     }
 
     /// Goal: a backup that was given up keeps no deleted messages on the disk (contract C5).
     #[tokio::test(start_paused = true)]
-    async fn a_frozen_state_ends_with_the_time_of_a_snapshot() {
+    async fn backup_snapshot_expires_after_snapshot_lifetime() {
         let replica = replica().await;
-        assert!(step(&replica, 1, false).await && step(&replica, 1, true).await);
-        tokio::time::sleep(crate::raft::Timing::LOCAL.snapshot_life + HOLD_FOR).await;
+        assert!(prepare(&replica, 1, false).await && prepare(&replica, 1, true).await);
+        tokio::time::sleep(crate::raft::Timing::LOCAL.snapshot_lifetime + HOLD_TIMEOUT).await;
         assert!(matches!(chunk(&replica, 0), Err(Error::Internal(_))));
     }
 }

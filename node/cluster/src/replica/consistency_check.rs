@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use roost_base::limits::Pace;
+use roost_base::limits::ByteThrottle;
 use roost_base::metrics;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{Checksum, ReadChecksum, Request, request, response};
@@ -24,58 +24,66 @@ use crate::peer::Lane;
 use crate::raft::Export;
 
 /// Time between two looks for frozen states, and between two questions to the other replicas.
-const TICK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// States are read at `raft.snapshot_bytes_per_second` divided by this.
-const SLOWER: u64 = 4;
+const RATE_DIVISOR: u64 = 4;
 
 /// The checksums of one replica.
 #[derive(Default)]
 pub(super) struct Checksums {
-    newest: Mutex<Checksum>,
+    latest: Mutex<Checksum>,
     /// The generation of the state, if it was equal to all others at the last comparison that had a result.
-    equal: Mutex<Option<Home>>,
+    matched_generation: Mutex<Option<Home>>,
     /// Held while a state is read.
-    reading: tokio::sync::Mutex<()>,
+    scan_lock: tokio::sync::Mutex<()>,
 }
 
 /// What a replica concludes from the checksums of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    Equal,
+    Match,
     /// Some replica has no checksum for this entry, and the others agree.
     Incomplete,
     /// The replicas differ, and this one may be right.
-    Different,
+    Mismatch,
     /// All others, at least two, agree against this one.
     Outvoted,
 }
 
-fn judge(own: Checksum, others: &[Option<Checksum>]) -> Verdict {
-    let known = others.iter().flatten();
-    let known: Vec<_> = known.filter(|other| other.index == own.index).collect();
-    let is_complete = known.len() == others.len();
+fn compute_verdict(own: Checksum, others: &[Option<Checksum>]) -> Verdict {
+    let comparable = others.iter().flatten();
+    let comparable: Vec<_> = comparable
+        .filter(|other| other.index == own.index)
+        .collect();
+    let is_complete = comparable.len() == others.len();
     let is_same = |a: &Checksum, b: &Checksum| (a.rows, a.checksum) == (b.rows, b.checksum);
-    let agree = |first| known.iter().all(|it| it.was_equal && is_same(it, first));
-    match known.iter().find(|other| !is_same(other, &own)) {
-        None if is_complete => Verdict::Equal,
+    let all_agree_with = |first| {
+        comparable
+            .iter()
+            .all(|it| it.was_equal && is_same(it, first))
+    };
+    match comparable.iter().find(|other| !is_same(other, &own)) {
+        None if is_complete => Verdict::Match,
         None => Verdict::Incomplete,
-        Some(first) if is_complete && known.len() > 1 && agree(first) => Verdict::Outvoted,
-        Some(_) => Verdict::Different,
+        Some(first) if is_complete && comparable.len() > 1 && all_agree_with(first) => {
+            Verdict::Outvoted
+        }
+        Some(_) => Verdict::Mismatch,
     }
 }
 
 impl Replicas {
     /// Begins the comparisons of the shards that this node leads, and takes part in all. Never returns.
-    pub async fn compare(self: Arc<Self>) {
-        let (pace, mut last_turn) = (Arc::new(Pace::new(1)), None);
+    pub async fn run_consistency_checks(self: Arc<Self>) {
+        let (throttle, mut last_turn) = (Arc::new(ByteThrottle::new(1)), None);
         loop {
-            sleep(TICK).await;
+            sleep(POLL_INTERVAL).await;
             let settings = self.context.settings();
-            pace.set(settings.raft.snapshot_bytes_per_second / SLOWER);
-            let due = self.due(settings.raft.consistency_check_interval_ms, &mut last_turn);
+            throttle.set_rate(settings.raft.snapshot_bytes_per_second / RATE_DIVISOR);
+            let due = self.due_shards(settings.raft.consistency_check_interval_ms, &mut last_turn);
             let led = due.into_iter().filter_map(|shard| self.get(shard));
-            for replica in led.filter(|replica| replica.serves()) {
+            for replica in led.filter(|replica| replica.is_serving()) {
                 self.context.spawn(async move {
                     if let Err(error) = replica.propose(command::Command::CheckConsistency(CheckConsistency {})).await {
                         tracing::debug!(shard = %replica.shard, %error, "a shard is compared in its next turn");
@@ -83,11 +91,11 @@ impl Replicas {
                 });
             }
             for replica in self.all() {
-                if let Some(export) = replica.group.take_compared() {
-                    let (replicas, pace) = (Arc::clone(&self), Arc::clone(&pace));
+                if let Some(export) = replica.group.take_check_snapshot() {
+                    let (replicas, throttle) = (Arc::clone(&self), Arc::clone(&throttle));
                     self.context.spawn(async move {
-                        let compared = replicas.take_part(&replica, export, &pace);
-                        replica.stop.run_until_cancelled(compared).await;
+                        let check = replicas.run_check(&replica, export, &throttle);
+                        replica.stop.run_until_cancelled(check).await;
                     });
                 }
             }
@@ -95,19 +103,19 @@ impl Replicas {
     }
 
     /// The shards whose turn has begun since the last call. Turns follow the wall clock, so that new leaders and restarts lose none.
-    fn due(&self, round_ms: u64, last_turn: &mut Option<u64>) -> Vec<ShardId> {
+    fn due_shards(&self, round_ms: u64, last_turn: &mut Option<u64>) -> Vec<ShardId> {
         let shards = u64::from(self.context.placements.borrow().shards);
         let turns = shards + 1;
-        let turn = (self.context.wall)().checked_div(round_ms.div_ceil(turns));
+        let turn = (self.context.wall_clock)().checked_div(round_ms.div_ceil(turns));
         let (Some(last), Some(turn)) = (std::mem::replace(last_turn, turn), turn) else {
             return Vec::new();
         };
-        let begun = (last + 1..=turn).take(turns as usize);
+        let started = (last + 1..=turn).take(turns as usize);
         let shard = |turn: u64| match turn % turns {
             number if number == shards => ShardId::META,
             number => ShardId(number as u32),
         };
-        begun.map(shard).collect()
+        started.map(shard).collect()
     }
 
     /// The newest checksum of a replica.
@@ -116,54 +124,66 @@ impl Replicas {
     /// [`Error::NoReplica`].
     pub fn checksum(&self, request: ReadChecksum) -> Result<Checksum, Error> {
         let replica = self.by_id(ReplicaId(request.replica));
-        Ok(*replica.ok_or(Error::NoReplica)?.checksums.newest.lock())
+        Ok(*replica.ok_or(Error::NoReplica)?.checksums.latest.lock())
     }
 
-    async fn take_part(&self, replica: &Replica, export: Export, pace: &Pace) {
-        let (until, home) = (export.expires(), export.home());
-        let verdict = match replica.sum(export, pace).await {
-            Some(own) => self.ask_others(replica, own, until).await,
+    async fn run_check(&self, replica: &Replica, export: Export, throttle: &ByteThrottle) {
+        let (deadline, home) = (export.expires_at(), export.home());
+        let verdict = match replica.compute_checksum(export, throttle).await {
+            Some(own) => self.compare_with_peers(replica, own, deadline).await,
             None => Verdict::Incomplete,
         };
         if verdict != Verdict::Incomplete {
-            *replica.checksums.equal.lock() = (verdict == Verdict::Equal).then_some(home);
+            *replica.checksums.matched_generation.lock() =
+                (verdict == Verdict::Match).then_some(home);
         }
         let shard = replica.shard;
         match verdict {
-            Verdict::Equal => metrics::CONSISTENCY_CHECKS.of("match").increment(1),
+            Verdict::Match => metrics::CONSISTENCY_CHECKS.of("match").increment(1),
             Verdict::Incomplete => metrics::CONSISTENCY_CHECKS.of("incomplete").increment(1),
-            Verdict::Different | Verdict::Outvoted => {
+            Verdict::Mismatch | Verdict::Outvoted => {
                 metrics::CONSISTENCY_CHECKS.of("mismatch").increment(1);
                 tracing::error!(%shard, replica = %replica.id, ?verdict, "the replicas of a shard have different states");
             }
         }
-        if verdict == Verdict::Outvoted && self.may_replace(replica) {
-            let why = "its state differs from that of all other replicas";
-            replica.damage.lock().get_or_insert_with(|| why.to_owned());
+        if verdict == Verdict::Outvoted && self.can_replace(replica) {
+            let reason = "its state differs from that of all other replicas";
+            replica
+                .corruption
+                .lock()
+                .get_or_insert_with(|| reason.to_owned());
         }
     }
 
     /// Asks until all other replicas have a checksum for this entry or a later one.
-    async fn ask_others(&self, replica: &Replica, own: Checksum, until: Instant) -> Verdict {
+    async fn compare_with_peers(
+        &self,
+        replica: &Replica,
+        own: Checksum,
+        deadline: Instant,
+    ) -> Verdict {
         loop {
-            let members = replica.group.state().now().members;
+            let members = replica.group.state().current().members;
             let others = members.into_iter().filter(|(id, _)| *id != replica.id);
-            let others = join_all(others.map(|(id, node)| self.ask(id, node))).await;
-            let is_there = |other: &Option<Checksum>| other.is_some_and(|it| it.index >= own.index);
-            let is_over = Instant::now() >= until || *replica.checksums.newest.lock() != own;
-            if is_over || others.iter().all(is_there) {
-                return judge(own, &others);
+            let others = join_all(others.map(|(id, node)| self.query_checksum(id, node))).await;
+            let is_ready = |other: &Option<Checksum>| other.is_some_and(|it| it.index >= own.index);
+            let should_stop = Instant::now() >= deadline || *replica.checksums.latest.lock() != own;
+            if should_stop || others.iter().all(is_ready) {
+                return compute_verdict(own, &others);
             }
-            sleep(TICK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn ask(&self, replica: ReplicaId, node: NodeId) -> Option<Checksum> {
+    async fn query_checksum(&self, replica: ReplicaId, node: NodeId) -> Option<Checksum> {
         let read = ReadChecksum { replica: replica.0 };
         let request = Request {
             request: Some(request::Request::ReadChecksum(read)),
         };
-        let response = self.peers.call(node, Lane::Control, TICK, request).await;
+        let response = self
+            .peers
+            .call(node, Lane::Control, POLL_INTERVAL, request)
+            .await;
         match response.ok()?.response? {
             response::Response::Checksum(checksum) => Some(checksum),
             _ => None,
@@ -172,39 +192,43 @@ impl Replicas {
 
     /// Whether the others outvote a replica with good reason. In an upgrade they may share a fault of their program, and a new replica is
     /// only a copy of the leader.
-    fn may_replace(&self, replica: &Replica) -> bool {
+    fn can_replace(&self, replica: &Replica) -> bool {
         let (placement, own) = (self.context.placement(), &self.context.record);
-        let members = replica.group.state().now().members;
-        let has_same_program = members.values().all(|node| {
+        let members = replica.group.state().current().members;
+        let has_same_version = members.values().all(|node| {
             let other = placement.nodes().get(node);
             other.is_some_and(|it| {
                 it.version == own.version && it.feature_level == own.feature_level
             })
         });
-        has_same_program && placement.move_of(replica.shard).is_none()
+        has_same_version && placement.move_of(replica.shard).is_none()
     }
 }
 
 impl Replica {
     /// Computes the checksum of a frozen state. `None` if the last one is still being read, the time is over, or a row is damaged.
-    async fn sum(&self, mut export: Export, pace: &Pace) -> Option<Checksum> {
-        let _alone = self.checksums.reading.try_lock().ok()?;
-        let (began, expires) = (Instant::now(), export.expires());
+    async fn compute_checksum(
+        &self,
+        mut export: Export,
+        throttle: &ByteThrottle,
+    ) -> Option<Checksum> {
+        let _guard = self.checksums.scan_lock.try_lock().ok()?;
+        let (started, expires) = (Instant::now(), export.expires_at());
         // A state that is too large for the rate is read at full speed in the second half of its time.
-        let hurries = began + expires.saturating_duration_since(began) / 2;
-        let failed = |error| self.read_failed(error);
-        while let Some(bytes) = export.skip_chunk().map_err(failed).ok()? {
+        let unthrottled_from = started + expires.saturating_duration_since(started) / 2;
+        let on_error = |error| self.handle_read_error(error);
+        while let Some(bytes) = export.skip_chunk().map_err(on_error).ok()? {
             match Instant::now() {
-                now if now < hurries => pace.wait(bytes as usize).await,
+                now if now < unthrottled_from => throttle.wait(bytes as usize).await,
                 now if now < expires => tokio::task::yield_now().await,
                 _ => return None,
             }
         }
         let checksum = Checksum {
-            was_equal: *self.checksums.equal.lock() == Some(export.home()),
+            was_equal: *self.checksums.matched_generation.lock() == Some(export.home()),
             ..export.checksum()
         };
-        *self.checksums.newest.lock() = checksum;
+        *self.checksums.latest.lock() = checksum;
         Some(checksum)
     }
 }
@@ -215,33 +239,33 @@ mod tests {
 
     /// The verdicts of all replicas, from their checksums. A dot has none, a digit has one of another entry, and a capital is a new copy.
     fn verdicts(replicas: &str) -> Vec<Verdict> {
-        let checksum = |sum: char| {
-            (sum != '.').then(|| Checksum {
-                index: sum.to_digit(10).unwrap_or(10).into(),
+        let checksum = |symbol: char| {
+            (symbol != '.').then(|| Checksum {
+                index: symbol.to_digit(10).unwrap_or(10).into(),
                 rows: 1,
-                checksum: sum.to_ascii_lowercase().into(),
-                was_equal: !sum.is_ascii_uppercase(),
+                checksum: symbol.to_ascii_lowercase().into(),
+                was_equal: !symbol.is_ascii_uppercase(),
             })
         };
         let all: Vec<_> = replicas.chars().map(checksum).collect();
         let verdict = |at: usize| {
             let mut others = all.clone();
-            Some(judge(others.remove(at)?, &others))
+            Some(compute_verdict(others.remove(at)?, &others))
         };
         (0..all.len()).filter_map(verdict).collect()
     }
 
     #[test]
-    fn only_a_replica_that_all_others_agree_against_is_outvoted() {
-        use Verdict::{Different, Equal, Incomplete, Outvoted};
-        assert_eq!(verdicts("a"), [Equal]);
-        assert_eq!(verdicts("aaA"), [Equal; 3]);
+    fn replica_is_outvoted_only_if_all_others_agree() {
+        use Verdict::{Incomplete, Match, Mismatch, Outvoted};
+        assert_eq!(verdicts("a"), [Match]);
+        assert_eq!(verdicts("aaA"), [Match; 3]);
         assert_eq!(verdicts("aa."), [Incomplete; 2]);
         assert_eq!(verdicts("aa1"), [Incomplete; 3]);
-        assert_eq!(verdicts("aab"), [Different, Different, Outvoted]);
+        assert_eq!(verdicts("aab"), [Mismatch, Mismatch, Outvoted]);
         for replicas in ["ab", "ab.", "abc", "aaabb", "aab..", "aAb"] {
             let all = verdicts(replicas);
-            assert!(all.iter().all(|it| *it == Different), "{replicas}: {all:?}");
+            assert!(all.iter().all(|it| *it == Mismatch), "{replicas}: {all:?}");
         }
     }
 }

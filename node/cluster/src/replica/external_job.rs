@@ -7,9 +7,9 @@ use tokio::sync::mpsc;
 
 /// Jobs of one service that wait for its worker, of all shards that this node leads. Beyond it, jobs wait in their shards'
 /// timetables.
-const WAITING_MAX: usize = 32;
+const QUEUED_JOBS_MAX: usize = 32;
 /// The provider of text messages, the push services by their numbers, webhooks, and webhooks whose last call has failed.
-const SERVICES: usize = 7;
+const SERVICE_COUNT: usize = 7;
 
 /// A due job. It stays in the timetable until a `FinishJob` command for it is applied.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,30 +24,30 @@ pub struct ExternalJob {
 
 /// A queue for each service, so that one that is down delays no other.
 #[derive(Clone, Debug)]
-pub struct JobQueues([mpsc::Sender<ExternalJob>; SERVICES]);
+pub struct JobQueues([mpsc::Sender<ExternalJob>; SERVICE_COUNT]);
 
 impl JobQueues {
     /// The queues, and their other ends, in the order that `SERVICES` names.
     #[must_use]
     pub fn new() -> (Self, Vec<mpsc::Receiver<ExternalJob>>) {
-        let mut waiting = Vec::with_capacity(SERVICES);
+        let mut receivers = Vec::with_capacity(SERVICE_COUNT);
         let queues = std::array::from_fn(|_| {
-            let (sender, receiver) = mpsc::channel(WAITING_MAX);
-            waiting.push(receiver);
+            let (sender, receiver) = mpsc::channel(QUEUED_JOBS_MAX);
+            receivers.push(receiver);
             sender
         });
-        (Self(queues), waiting)
+        (Self(queues), receivers)
     }
 
     /// The queue for a job. `None` if no service does it.
-    pub(super) fn of(&self, job: &Job) -> Option<&mpsc::Sender<ExternalJob>> {
+    pub(super) fn queue_for(&self, job: &Job) -> Option<&mpsc::Sender<ExternalJob>> {
         match &job.job {
             Some(job::Job::SendPin(_)) => self.0.first(),
             Some(job::Job::Wake(wake)) => {
                 let service = wake.target.as_ref().map_or(0, |target| target.service);
                 self.0.get(usize::try_from(service).ok()?)
             }
-            Some(job::Job::CallWebhook(_)) if job.failures == 0 => self.0.get(SERVICES - 2),
+            Some(job::Job::CallWebhook(_)) if job.failures == 0 => self.0.get(SERVICE_COUNT - 2),
             // Programs that hang would otherwise take all places of the worker, again and again.
             Some(job::Job::CallWebhook(_)) => self.0.last(),
             _ => None,
@@ -60,13 +60,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dead_programs_take_no_place_of_healthy_ones() {
-        let (queues, _waiting) = JobQueues::new();
+    fn failing_webhooks_do_not_block_healthy_ones() {
+        let (queues, _receivers) = JobQueues::new();
         let queue = |failures| {
             let job = Some(job::Job::CallWebhook("bot".to_owned()));
-            queues.of(&Job { failures, job }).expect("a queue")
+            queues.queue_for(&Job { failures, job }).expect("a queue")
         };
-        let _taken = queue(1).try_reserve_many(WAITING_MAX).expect("room");
-        assert_eq!((queue(9).capacity(), queue(0).capacity()), (0, WAITING_MAX));
+        let _permits = queue(1).try_reserve_many(QUEUED_JOBS_MAX).expect("room");
+        assert_eq!(
+            (queue(9).capacity(), queue(0).capacity()),
+            (0, QUEUED_JOBS_MAX)
+        );
     }
 }

@@ -5,52 +5,52 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use roost_base::limits::Bound;
+use roost_base::limits::FairShare;
 
 /// The users with counted proposals. There are never more users than proposals.
 #[derive(Debug, Default)]
-pub(super) struct Shares(Arc<Mutex<HashMap<u64, Held>>>);
+pub(super) struct UserShares(Arc<Mutex<HashMap<u64, Usage>>>);
 
 /// A user's waiting commands and their bytes.
 #[derive(Clone, Copy, Debug, Default)]
-struct Held {
+struct Usage {
     commands: u64,
     bytes: u64,
 }
 
 /// What one proposal uses of its user's share. Dropping this value returns it.
 #[derive(Debug)]
-pub(super) struct Share {
-    users: Arc<Mutex<HashMap<u64, Held>>>,
+pub(super) struct SharePermit {
+    users: Arc<Mutex<HashMap<u64, Usage>>>,
     user: u64,
     bytes: u64,
 }
 
-impl Shares {
+impl UserShares {
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
 
     /// Counts one more proposal of a user. `None` if the user would then hold more than remains free for the others.
-    pub(super) fn take(
+    pub(super) fn try_acquire(
         &self,
         user: u64,
         bytes: u64,
-        commands: Bound,
-        all_bytes: Bound,
-    ) -> Option<Share> {
+        commands: FairShare,
+        total_bytes: FairShare,
+    ) -> Option<SharePermit> {
         let mut users = self.0.lock();
-        let held = users.get(&user).copied().unwrap_or_default();
-        if !commands.allows(held.commands, 1) || !all_bytes.allows(held.bytes, bytes) {
+        let usage = users.get(&user).copied().unwrap_or_default();
+        if !commands.allows(usage.commands, 1) || !total_bytes.allows(usage.bytes, bytes) {
             return None;
         }
-        let more = Held {
-            commands: held.commands + 1,
-            bytes: held.bytes + bytes,
+        let updated = Usage {
+            commands: usage.commands + 1,
+            bytes: usage.bytes + bytes,
         };
-        users.insert(user, more);
-        Some(Share {
+        users.insert(user, updated);
+        Some(SharePermit {
             users: Arc::clone(&self.0),
             user,
             bytes,
@@ -58,15 +58,15 @@ impl Shares {
     }
 }
 
-impl Drop for Share {
+impl Drop for SharePermit {
     fn drop(&mut self) {
         let mut users = self.users.lock();
-        let Some(held) = users.get_mut(&self.user) else {
+        let Some(usage) = users.get_mut(&self.user) else {
             return;
         };
-        held.commands -= 1;
-        held.bytes -= self.bytes;
-        if held.commands == 0 {
+        usage.commands -= 1;
+        usage.bytes -= self.bytes;
+        if usage.commands == 0 {
             users.remove(&self.user);
         }
     }

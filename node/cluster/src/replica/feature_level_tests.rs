@@ -5,15 +5,15 @@
 use roost_base::versions::FEATURE_LEVEL;
 
 use super::*;
-use crate::testing::{add, leader, limits, parts};
+use crate::testing::{add, leader, limits, replica_config};
 
 /// A leader whose node knows this active level.
 async fn replica(level: u32) -> Arc<Replica> {
     let group = leader().await;
     let limits = limits();
-    let parts = Parts {
-        rules: Arc::new(move || Rules { limits, level }),
-        ..parts(&group)
+    let parts = ReplicaConfig {
+        rules: Arc::new(move || BatchRules { limits, level }),
+        ..replica_config(&group)
     };
     Replica::start(group.replica(), parts)
 }
@@ -30,14 +30,14 @@ async fn propose(replica: &Replica, feature_level: u32) -> Result<u32, Error> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_makes_no_command_of_a_level_that_is_not_active() {
+async fn leader_rejects_command_of_inactive_level() {
     let rejected = replica(0).await.propose(add("bob")).await;
     assert!(matches!(rejected, Err(Error::Internal(_))), "{rejected:?}");
 }
 
 /// Goal: messages do not wait until every leader has heard that the level has risen.
 #[tokio::test(start_paused = true)]
-async fn a_leader_takes_the_level_of_a_sender_if_it_understands_it() {
+async fn leader_adopts_sender_level_if_supported() {
     let replica = replica(0).await;
     assert_eq!(
         propose(&replica, FEATURE_LEVEL).await.unwrap(),
@@ -49,20 +49,20 @@ async fn a_leader_takes_the_level_of_a_sender_if_it_understands_it() {
 
 /// Goal: a shard rejects messages because of the disks of its own replicas, not because of other disks in the cluster.
 #[tokio::test(start_paused = true)]
-async fn messages_need_room_at_a_majority_of_the_voters() {
+async fn messages_require_disk_space_on_majority_of_voters() {
     let group = leader().await;
-    let voter = *group.state().now().members.values().next().unwrap();
-    let parts = parts(&group);
-    let vitals = Arc::clone(&parts.vitals);
+    let voter = *group.state().current().members.values().next().unwrap();
+    let parts = replica_config(&group);
+    let peer_health = Arc::clone(&parts.peer_health);
     let replica = Replica::start(group.replica(), parts);
-    let full = clock::Reading {
+    let full = clock::HealthReading {
         disk_low: true,
-        ..clock::Reading::default()
+        ..clock::HealthReading::default()
     };
     for other in 10..15 {
-        vitals.note(NodeId::from_random([other; 16]), full, 0);
+        peer_health.record(NodeId::from_random([other; 16]), full, 0);
     }
-    assert!(replica.majority_has_room());
-    vitals.note(voter, full, 0);
-    assert!(!replica.majority_has_room());
+    assert!(replica.majority_has_disk_space());
+    peer_health.record(voter, full, 0);
+    assert!(!replica.majority_has_disk_space());
 }

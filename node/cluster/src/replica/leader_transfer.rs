@@ -14,9 +14,11 @@ use crate::raft::Role;
 impl Replica {
     /// Whether another replica can take over soon: it has a vote, has answered lately, and lacks few entries.
     #[must_use]
-    pub fn can_hand_over_to(&self, target: ReplicaId) -> bool {
-        let state = self.group.state().now();
-        state.voters.contains(&target) && state.nearly_caught_up(target) && self.group.hears(target)
+    pub fn can_transfer_to(&self, target: ReplicaId) -> bool {
+        let state = self.group.state().current();
+        state.voters.contains(&target)
+            && state.is_nearly_caught_up(target)
+            && self.group.is_responsive(target)
     }
 
     /// Hands leadership to another voter of the shard. Returns once another replica leads.
@@ -24,36 +26,36 @@ impl Replica {
     /// # Errors
     /// [`Error::Unknown`] if the target cannot take over (proposals are not paused then), or did not do so in time. This
     /// replica then continues to lead, or follows the elected leader.
-    pub async fn hand_over(
+    pub async fn transfer_leadership(
         &self,
         peers: &dyn Peers,
         node: NodeId,
         target: ReplicaId,
     ) -> Result<(), Error> {
-        if self.group.lead().borrow().role != Role::Leader {
+        if self.group.leader_info().borrow().role != Role::Leader {
             return Ok(());
         }
         // Do not pause proposals for nothing.
-        if !self.can_hand_over_to(target) {
+        if !self.can_transfer_to(target) {
             return Err(Error::Unknown);
         }
         // This pause is the only effect that clients notice.
-        let pause_max = self.group.hand_over_max();
+        let pause_max = self.group.leader_transfer_timeout();
         self.proposer.set_paused(true);
-        let handing = self.hand_over_paused(peers, node, target, pause_max);
-        let handed = tokio::time::timeout(pause_max, handing).await;
+        let transfer = self.transfer_while_paused(peers, node, target, pause_max);
+        let transferred = tokio::time::timeout(pause_max, transfer).await;
         self.proposer.set_paused(false);
-        handed.unwrap_or(Err(Error::Unknown))
+        transferred.unwrap_or(Err(Error::Unknown))
     }
 
-    async fn hand_over_paused(
+    async fn transfer_while_paused(
         &self,
         peers: &dyn Peers,
         node: NodeId,
         target: ReplicaId,
         pause_max: Duration,
     ) -> Result<(), Error> {
-        if !self.group.caught_up(target).await {
+        if !self.group.wait_until_caught_up(target).await {
             return Ok(());
         }
         let request = Request {
@@ -71,10 +73,10 @@ impl Replica {
         ) {
             return Err(Error::Unknown);
         }
-        let mut lead = self.group.lead();
-        let handed = lead.wait_for(|lead| lead.role != Role::Leader && lead.leader.is_some());
+        let mut lead = self.group.leader_info();
+        let transferred = lead.wait_for(|lead| lead.role != Role::Leader && lead.leader.is_some());
         // An error means that the group was dropped. That cannot happen while this replica exists.
-        drop(handed.await);
+        drop(transferred.await);
         Ok(())
     }
 }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::testing::{add, leader, node, parts};
+use crate::testing::{add, leader, node, replica_config};
 
 fn add_bob() -> shard_request::Request {
     shard_request::Request::Propose(proposal::encode(add("bob")))
@@ -15,37 +15,37 @@ fn add_bob() -> shard_request::Request {
 /// node. Found by sends that waited for the disk long after another node had taken the lead. Method: a proposal that is
 /// held back, in place of a proposal whose sync does not return.
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_disk_hangs_sends_everybody_away() {
-    let (hangs, disk_hangs) = watch::channel(false);
+async fn leader_with_stalled_disk_fails_requests_immediately() {
+    let (stalled_sender, disk_stalled) = watch::channel(false);
     let group = leader().await;
-    let parts = Parts {
-        disk_hangs,
-        ..parts(&group)
+    let parts = ReplicaConfig {
+        disk_stalled,
+        ..replica_config(&group)
     };
     let replica = Replica::start(group.replica(), parts);
-    let mut known = replica.leader();
-    known
+    let mut current_leader = replica.leader();
+    current_leader
         .wait_for(|leader| *leader == Some(node(1)))
         .await
         .unwrap();
 
     replica.proposer.set_paused(true);
-    let waiting = Arc::clone(&replica);
-    let waiting = tokio::spawn(async move { waiting.handle(add_bob()).await });
+    let pending = Arc::clone(&replica);
+    let pending = tokio::spawn(async move { pending.handle(add_bob()).await });
     tokio::task::yield_now().await;
-    let began = tokio::time::Instant::now();
-    hangs.send(true).unwrap();
-    let response = waiting.await.unwrap();
+    let started = tokio::time::Instant::now();
+    stalled_sender.send(true).unwrap();
+    let response = pending.await.unwrap();
     assert!(matches!(response, Err(Error::Unknown)), "{response:?}");
     let response = replica.handle(add_bob()).await;
     assert!(matches!(response, Err(Error::Unknown)), "{response:?}");
-    assert_eq!(began.elapsed(), Duration::ZERO);
-    known.wait_for(Option::is_none).await.unwrap();
-    assert!(!replica.serves());
+    assert_eq!(started.elapsed(), Duration::ZERO);
+    current_leader.wait_for(Option::is_none).await.unwrap();
+    assert!(!replica.is_serving());
 
-    hangs.send(false).unwrap();
+    stalled_sender.send(false).unwrap();
     replica.proposer.set_paused(false);
-    known
+    current_leader
         .wait_for(|leader| *leader == Some(node(1)))
         .await
         .unwrap();

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// acknowledgement of the receipt, and the removal of the outbox row.
 #[derive(Debug)]
 pub struct Linger {
-    until: Instant,
+    deadline: Instant,
 }
 
 impl Linger {
@@ -19,34 +19,34 @@ impl Linger {
 
     /// A delay that is over: the next batch may leave at once.
     #[must_use]
-    pub fn over() -> Self {
+    pub fn elapsed() -> Self {
         Self {
-            until: Instant::now(),
+            deadline: Instant::now(),
         }
     }
 
     /// A delay that starts now: the first piece of a batch has come.
     #[must_use]
-    pub fn begin() -> Self {
+    pub fn start() -> Self {
         Self {
-            until: Instant::now() + Self::DELAY,
+            deadline: Instant::now() + Self::DELAY,
         }
     }
 
     /// Starts the delay again, because a batch leaves now.
     pub fn restart(&mut self) {
-        *self = Self::begin();
+        *self = Self::start();
     }
 
     /// When the next batch may leave.
     #[must_use]
-    pub fn until(&self) -> Instant {
-        self.until
+    pub fn deadline(&self) -> Instant {
+        self.deadline
     }
 
     /// Whether the next batch may leave now.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        Instant::now() >= self.until
+    pub fn is_elapsed(&self) -> bool {
+        Instant::now() >= self.deadline
     }
 }

@@ -11,15 +11,15 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::{Error, Replica};
 
 /// Time between two checks for due work.
-const TICK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two rounds in which a follower applies the gathered entries and purges log entries that all replicas
 /// have. Applying many entries at once costs a fraction of applying them one by one. The interval is short, because a new
 /// leader must apply the gathered entries before it serves.
-const CATCH_UP: Duration = Duration::from_secs(4);
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(4);
 /// The shards' checks are spread over this many moments of an interval.
-const TURNS: u32 = 32;
+const STAGGER_SLOTS: u32 = 32;
 /// Time between two sweeps of remembered ids. Ids are forgotten by whole days.
-const SWEEP: Duration = Duration::from_secs(600);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// Users in one expiry command.
 const USERS_MAX: usize = 256;
 /// Proposals in one round of one chore.
@@ -28,39 +28,40 @@ const ROUNDS_MAX: usize = 64;
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
     // The shards take turns: applying the gathered entries of all shards at once would be a load peak.
-    let turn = TICK * (replica.shard().0 % TURNS) / TURNS;
-    let mut tick = tokio::time::interval_at(Instant::now() + turn, TICK);
+    let offset = POLL_INTERVAL * (replica.shard().0 % STAGGER_SLOTS) / STAGGER_SLOTS;
+    let mut tick = tokio::time::interval_at(Instant::now() + offset, POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut swept: Option<Instant> = None;
-    let mut catch_up_at = Instant::now() + CATCH_UP * (replica.shard().0 % TURNS) / TURNS;
+    let mut last_sweep: Option<Instant> = None;
+    let mut catch_up_at =
+        Instant::now() + CATCH_UP_INTERVAL * (replica.shard().0 % STAGGER_SLOTS) / STAGGER_SLOTS;
     loop {
         tokio::select! {
             _ = tick.tick() => {}
-            () = replica.trims.notified() => {}
+            () = replica.trim_needed.notified() => {}
         }
         let now = Instant::now();
         if now >= catch_up_at {
             // Half a tick early, because the fourth tick may come slightly before its time.
-            catch_up_at = now + CATCH_UP - TICK / 2;
+            catch_up_at = now + CATCH_UP_INTERVAL - POLL_INTERVAL / 2;
             if let Err(error) = replica.group().catch_up().await {
                 tracing::error!(shard = %replica.shard(), %error, "cannot purge a log");
             }
         }
-        if !replica.serves() {
+        if !replica.is_serving() {
             continue;
         }
-        let done = async {
+        let round = async {
             expire(replica).await?;
             trim(replica).await?;
-            replica.sightings.record(replica).await?;
-            if swept.is_none_or(|at| at.elapsed() >= SWEEP) {
-                let step = command::Command::SweepIds(SweepIds {});
-                while more(&replica.propose(step.clone()).await?) {}
-                swept = Some(Instant::now());
+            replica.last_seen.flush(replica).await?;
+            if last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
+                let command = command::Command::SweepIds(SweepIds {});
+                while has_more(&replica.propose(command.clone()).await?) {}
+                last_sweep = Some(Instant::now());
             }
             Ok::<(), Error>(())
         };
-        if let Err(error) = done.await {
+        if let Err(error) = round.await {
             // The rows are still there for the next round, or for the next leader.
             tracing::debug!(shard = %replica.shard(), %error, "chores interrupted");
         }
@@ -68,19 +69,19 @@ pub(super) async fn run(replica: &Replica) {
 }
 
 async fn expire(replica: &Replica) -> Result<(), Error> {
-    let mut done = Vec::new();
+    let mut previous = Vec::new();
     for _ in 0..ROUNDS_MAX {
         let due = super::reader(&replica.view())
             .due_expiries(replica.clock.now_ms(), USERS_MAX)
-            .map_err(|error| replica.read_failed(error))?;
+            .map_err(|error| replica.handle_read_error(error))?;
         // Stop if the last command left the same users due: the next command would do the same.
-        if due.is_empty() || due == done {
+        if due.is_empty() || due == previous {
             break;
         }
         let users = due.iter().map(ToString::to_string).collect();
         let expire = command::Command::Expire(Expire { users });
         let outcome = replica.propose(expire).await?;
-        done = if more(&outcome) { Vec::new() } else { due };
+        previous = if has_more(&outcome) { Vec::new() } else { due };
     }
     Ok(())
 }
@@ -91,16 +92,16 @@ async fn trim(replica: &Replica) -> Result<(), Error> {
     let mut after = None;
     for _ in 0..ROUNDS_MAX {
         let users = super::reader(&replica.view())
-            .trims(after.as_ref(), USERS_MAX)
-            .map_err(|error| replica.read_failed(error))?;
+            .pending_trims(after.as_ref(), USERS_MAX)
+            .map_err(|error| replica.handle_read_error(error))?;
         let Some(last) = users.last().cloned() else {
             break;
         };
         for user in users {
-            let step = command::Command::Trim(Trim {
+            let command = command::Command::Trim(Trim {
                 user: user.to_string(),
             });
-            while more(&replica.propose(step.clone()).await?) {}
+            while has_more(&replica.propose(command.clone()).await?) {}
         }
         after = Some(last);
     }
@@ -108,6 +109,6 @@ async fn trim(replica: &Replica) -> Result<(), Error> {
 }
 
 /// Whether the command must be proposed again.
-pub(super) fn more(outcome: &Outcome) -> bool {
+pub(super) fn has_more(outcome: &Outcome) -> bool {
     matches!(&outcome.outcome, Some(outcome::Outcome::Done(done)) if done.more)
 }

@@ -36,22 +36,22 @@ mod timers;
 
 use std::sync::Arc;
 
-use backup_snapshot::Cuts;
-use clock::{ShardClock, Time, Vitals};
+use backup_snapshot::BackupSnapshots;
+use clock::{PeerHealth, ShardClock, Time};
 use consistency_check::Checksums;
 use delivery::Delivery;
-pub use delivery::{Target, body_bytes};
+pub use delivery::{DeliveryTarget, body_bytes};
 pub use error::Error;
 pub use external_job::{ExternalJob, JobQueues};
-use last_seen::Sightings;
+use last_seen::LastSeenTracker;
 pub use linger::Linger;
 pub use outbox_signals::OutboxSignals;
 use parking_lot::Mutex;
 use proposer::Proposer;
-pub use proposer::{Bounds, Rules, RulesNow};
-use push_scanner::Sleepers;
-use read_barrier::Barrier;
-use reads::DeviceRecord;
+pub use proposer::{BatchRules, ProposerLimits, RulesProvider};
+use push_scanner::PushScanner;
+use read_barrier::ReadBarrier;
+use reads::DeviceLookup;
 pub use registry::{Replicas, limits};
 use roost_base::admission::Reveals;
 use roost_base::auth::ClusterSecret;
@@ -77,36 +77,36 @@ pub struct Replica {
     id: ReplicaId,
     group: Arc<RaftGroup>,
     proposer: Proposer,
-    barrier: Barrier,
+    barrier: ReadBarrier,
     delivery: Arc<Delivery>,
     clock: Arc<ShardClock>,
     /// From this node's settings. Only the leader's value has an effect.
     dedup_window_ms: u64,
     outbox: Arc<OutboxSignals>,
     /// Wakes the chores when entries wait for deletion.
-    trims: Notify,
+    trim_needed: Notify,
     /// Wakes the work on the timetable when an external job was added, or a device needs a wake-up.
-    has_external_job: Notify,
+    job_added: Notify,
     external_jobs: JobQueues,
-    sightings: Sightings,
-    sleepers: Sleepers,
+    last_seen: LastSeenTracker,
+    push_scanner: PushScanner,
     /// What users and networks have taken of the limits that hold on all nodes together.
-    spent: KeyedRateLimiter<(u64, u32)>,
+    rate_limiter: KeyedRateLimiter<(u64, u32)>,
     secret: ClusterSecret,
     disk_low: Arc<dyn Fn() -> bool + Send + Sync>,
-    vitals: Arc<Vitals>,
-    disk_hangs: watch::Receiver<bool>,
+    peer_health: Arc<PeerHealth>,
+    disk_stalled: watch::Receiver<bool>,
     /// See [`Replica::leader`].
     leader: watch::Sender<Option<NodeId>>,
-    rules: RulesNow,
-    cuts: Cuts,
+    rules: RulesProvider,
+    backup_snapshots: BackupSnapshots,
     checksums: Checksums,
-    damage: Arc<Mutex<Option<String>>>,
+    corruption: Arc<Mutex<Option<String>>>,
     stop: CancellationToken,
 }
 
 /// What a replica is built from.
-pub struct Parts {
+pub struct ReplicaConfig {
     /// The shard that the replica belongs to.
     pub shard: ShardId,
     /// The open Raft group.
@@ -116,9 +116,9 @@ pub struct Parts {
     /// Shard time.
     pub clock: Arc<ShardClock>,
     /// What the leader passes to the state machine with every batch.
-    pub rules: RulesNow,
+    pub rules: RulesProvider,
     /// Bounds of the proposer.
-    pub bounds: Bounds,
+    pub limits: ProposerLimits,
     /// Most attachments and watches of the shard, together.
     pub attachments_max: usize,
     /// Wakes the outbox pump.
@@ -128,76 +128,81 @@ pub struct Parts {
     /// Whether this node's disk is below its reserve.
     pub disk_low: Arc<dyn Fn() -> bool + Send + Sync>,
     /// What is known of the clocks and disks of the other nodes.
-    pub vitals: Arc<Vitals>,
+    pub peer_health: Arc<PeerHealth>,
     /// Whether a sync of this node's store takes longer than [`Timing::sync_max`](crate::raft::Timing::sync_max).
-    pub disk_hangs: watch::Receiver<bool>,
+    pub disk_stalled: watch::Receiver<bool>,
 }
 
 impl Replica {
     /// Starts the replica's tasks.
     #[must_use]
-    pub fn start(id: ReplicaId, parts: Parts) -> Arc<Self> {
+    pub fn start(id: ReplicaId, config: ReplicaConfig) -> Arc<Self> {
         let stop = CancellationToken::new();
-        let group = parts.group;
+        let group = config.group;
         let proposer = Proposer::start(
-            parts.shard,
+            config.shard,
             Arc::clone(&group),
-            Arc::clone(&parts.clock),
-            Arc::clone(&parts.rules),
-            parts.bounds,
+            Arc::clone(&config.clock),
+            Arc::clone(&config.rules),
+            config.limits,
             stop.clone(),
         );
-        let damage = Arc::new(Mutex::new(None));
+        let corruption = Arc::new(Mutex::new(None));
         let replica = Arc::new(Self {
-            shard: parts.shard,
+            shard: config.shard,
             id,
             proposer,
-            barrier: Barrier::start(parts.shard, Arc::clone(&group), stop.clone()),
+            barrier: ReadBarrier::start(config.shard, Arc::clone(&group), stop.clone()),
             delivery: Delivery::start(
-                parts.shard,
+                config.shard,
                 Arc::clone(&group),
-                Arc::clone(&parts.clock),
-                parts.attachments_max,
-                Arc::clone(&damage),
+                Arc::clone(&config.clock),
+                config.attachments_max,
+                Arc::clone(&corruption),
                 stop.clone(),
             ),
             group,
-            clock: parts.clock,
-            dedup_window_ms: (parts.rules)().limits.dedup_window_ms,
-            outbox: parts.outbox,
-            trims: Notify::new(),
-            has_external_job: Notify::new(),
-            external_jobs: parts.external_jobs,
-            sightings: Sightings::default(),
-            sleepers: Sleepers::default(),
-            spent: KeyedRateLimiter::default(),
-            secret: parts.secret,
-            damage,
-            disk_low: parts.disk_low,
-            vitals: parts.vitals,
-            disk_hangs: parts.disk_hangs,
+            clock: config.clock,
+            dedup_window_ms: (config.rules)().limits.dedup_window_ms,
+            outbox: config.outbox,
+            trim_needed: Notify::new(),
+            job_added: Notify::new(),
+            external_jobs: config.external_jobs,
+            last_seen: LastSeenTracker::default(),
+            push_scanner: PushScanner::default(),
+            rate_limiter: KeyedRateLimiter::default(),
+            secret: config.secret,
+            corruption,
+            disk_low: config.disk_low,
+            peer_health: config.peer_health,
+            disk_stalled: config.disk_stalled,
             leader: watch::Sender::default(),
-            rules: parts.rules,
-            cuts: Cuts::default(),
+            rules: config.rules,
+            backup_snapshots: BackupSnapshots::default(),
             checksums: Checksums::default(),
             stop,
         });
-        let leadership = Arc::clone(&replica);
+        let leadership_task = Arc::clone(&replica);
         tokio::spawn(async move {
-            leadership
+            leadership_task
                 .stop
-                .run_until_cancelled(leadership.follow_leadership())
+                .run_until_cancelled(leadership_task.watch_leadership())
                 .await
         });
-        let chores = Arc::clone(&replica);
+        let maintenance_task = Arc::clone(&replica);
         tokio::spawn(async move {
-            chores
+            maintenance_task
                 .stop
-                .run_until_cancelled(maintenance::run(&chores))
+                .run_until_cancelled(maintenance::run(&maintenance_task))
                 .await
         });
-        let jobs = Arc::clone(&replica);
-        tokio::spawn(async move { jobs.stop.run_until_cancelled(timers::run(&jobs)).await });
+        let timer_task = Arc::clone(&replica);
+        tokio::spawn(async move {
+            timer_task
+                .stop
+                .run_until_cancelled(timers::run(&timer_task))
+                .await
+        });
         replica
     }
 
@@ -236,17 +241,17 @@ impl Replica {
     /// # Errors
     /// See [`Error`].
     pub async fn handle(&self, request: shard_request::Request) -> Result<ShardResponse, Error> {
-        self.unless_disk_hangs(self.answer(request)).await
+        self.unless_disk_stalled(self.dispatch(request)).await
     }
 
-    async fn answer(&self, request: shard_request::Request) -> Result<ShardResponse, Error> {
-        let revealed = match admission::query(&request).reveals {
+    async fn dispatch(&self, request: shard_request::Request) -> Result<ShardResponse, Error> {
+        let revealed_user = match admission::query(&request).reveals {
             Reveals::Account(user) => Some(user.to_owned()),
             Reveals::Nothing | Reveals::Accounts(_) => None,
         };
         let mut response = match request {
             shard_request::Request::Propose(proposal) => {
-                proposal::check(&proposal)?;
+                proposal::verify_checksum(&proposal)?;
                 shard_response::Response::Outcome(self.propose_encoded(proposal).await?)
             }
             shard_request::Request::Authenticate(request) => {
@@ -272,8 +277,7 @@ impl Replica {
                 self.read(|rows| queries::profile(rows, &request)).await?,
             ),
             shard_request::Request::FindUsers(request) => shard_response::Response::FoundUsers(
-                self.read(|rows| queries::found_users(rows, request))
-                    .await?,
+                self.read(|rows| queries::find_users(rows, request)).await?,
             ),
             shard_request::Request::ReadPublished(request) => shard_response::Response::Published(
                 self.read(|rows| queries::published(rows, &request)).await?,
@@ -283,7 +287,8 @@ impl Replica {
             ),
             shard_request::Request::ReadGroupReceipts(request) => {
                 shard_response::Response::GroupReceipts(
-                    self.read(|rows| queries::ticks(rows, &request)).await?,
+                    self.read(|rows| queries::message_receipts(rows, &request))
+                        .await?,
                 )
             }
             shard_request::Request::ReadGroups(request) => shard_response::Response::Groups(
@@ -308,20 +313,20 @@ impl Replica {
                 shard_response::Response::LogPosition(self.read_log_position().await?)
             }
             shard_request::Request::Charge(request) => {
-                shard_response::Response::Charge(self.spend(&request)?)
+                shard_response::Response::Charge(self.charge(&request)?)
             }
             shard_request::Request::ReadLookups(request) => {
                 shard_response::Response::Lookups(self.read_lookups(request)?)
             }
-            shard_request::Request::PrepareBackup(step) => {
-                shard_response::Response::PrepareBackup(self.cut(step).await?)
+            shard_request::Request::PrepareBackup(prepare) => {
+                shard_response::Response::PrepareBackup(self.prepare_backup(prepare).await?)
             }
             shard_request::Request::Ephemeral(request) => {
-                let devices = self.signal(*request)?;
+                let devices = self.deliver_ephemeral(*request)?;
                 shard_response::Response::Ephemeral(EphemeralResponse { devices })
             }
         };
-        if let Some(user) = revealed
+        if let Some(user) = revealed_user
             && !self.has_account(&user)?
         {
             response = shard_response::Response::NoAccount(NoAccount {});
@@ -347,15 +352,15 @@ impl Replica {
     /// As [`Replica::propose`].
     pub async fn propose_encoded(&self, proposal: Proposal) -> Result<Outcome, Error> {
         if proposal.sends {
-            self.takes_messages()?;
+            self.check_accepts_messages()?;
         }
         // At the start of a cluster, the first commands would otherwise be dated 1970.
         if proposal.needs_time {
-            self.wait_for_time()?;
+            self.check_clock_settled()?;
         }
-        if !versions::understands(proposal.feature_level) {
-            let why = "this node's program is too old for the command";
-            return Err(Error::Internal(why.to_owned()));
+        if !versions::supports_level(proposal.feature_level) {
+            let reason = "this node's program is too old for the command";
+            return Err(Error::Internal(reason.to_owned()));
         }
         self.proposer.propose(proposal).await
     }
@@ -367,16 +372,16 @@ impl Replica {
     pub async fn attach(
         &self,
         request: AttachRequest,
-        target: Target,
+        target: DeliveryTarget,
     ) -> Result<AttachResponse, Error> {
-        self.unless_disk_hangs(self.barrier.confirm()).await?;
-        if !self.serves() {
+        self.unless_disk_stalled(self.barrier.confirm()).await?;
+        if !self.is_serving() {
             return Err(Error::NotLeader { leader: None });
         }
         let user =
             UserId::parse(&request.user).map_err(|error| Error::Internal(error.to_string()))?;
         let (row, device) = match self.device(&request.user, request.device)? {
-            DeviceRecord::Known(row, device) => (row, device),
+            DeviceLookup::Found(row, device) => (row, device),
             record => return Ok(rejected(record.rejection())),
         };
         let mut request = request;
@@ -389,22 +394,22 @@ impl Replica {
             }
             cursor.seq = cursor.seq.max(device.cursor_seq);
         }
-        let newest = row.next_revision.saturating_sub(1);
+        let latest_revision = row.next_revision.saturating_sub(1);
         let receipts_after = match (request.receipts_after, request.cursor) {
-            (Some(after), _) => after.min(newest),
+            (Some(after), _) => after.min(latest_revision),
             (None, Some(_)) => device.receipt_revision,
-            (None, None) => newest,
+            (None, None) => latest_revision,
         };
         let link = target.link;
         let attached = self.delivery.attach(user, &request, receipts_after, target);
         // Check again: leadership may have ended, or the user's devices may have changed, just before the attachment was
         // registered.
-        if !self.serves() {
+        if !self.is_serving() {
             self.delivery.detach(link, request.attachment);
             return Err(Error::NotLeader { leader: None });
         }
         let row = match self.device(&request.user, request.device)? {
-            DeviceRecord::Known(row, _) => row,
+            DeviceLookup::Found(row, _) => row,
             record => {
                 self.delivery.detach(link, request.attachment);
                 return Ok(rejected(record.rejection()));
@@ -427,30 +432,32 @@ impl Replica {
 
     /// Performs the side effects of applied commands. A follower has no attachments and signals nothing: the next leader
     /// finds the pending work in its rows.
-    pub fn perform(&self, effects: Effects) {
-        let told = effects.receipts.iter().map(|(user, _)| user);
-        self.delivery.wake(effects.woken.iter().chain(told));
-        for (user, device, reason) in &effects.ended {
-            self.delivery.end_device(user, *device, *reason);
+    pub fn apply_effects(&self, effects: Effects) {
+        let receipt_users = effects.receipts.iter().map(|(user, _)| user);
+        self.delivery
+            .wake(effects.woken.iter().chain(receipt_users));
+        for (user, device, reason) in &effects.closed_sessions {
+            self.delivery.disconnect_device(user, *device, *reason);
         }
-        for user in &effects.attach_again {
-            self.delivery.attach_again(user);
+        for user in &effects.reattach {
+            self.delivery.force_reattach(user);
         }
-        if self.group.lead().borrow().role == Role::Leader {
+        if self.group.leader_info().borrow().role == Role::Leader {
             if !effects.trims.is_empty() {
-                self.trims.notify_one();
+                self.trim_needed.notify_one();
             }
-            let is_away = |(user, device): &(UserId, _)| !self.delivery.is_attached(user, *device);
-            let asleep: Vec<_> = effects
-                .asleep
+            let is_offline =
+                |(user, device): &(UserId, _)| !self.delivery.is_attached(user, *device);
+            let offline: Vec<_> = effects
+                .push_candidates
                 .iter()
-                .filter(|device| is_away(device))
+                .filter(|device| is_offline(device))
                 .collect();
-            if effects.has_external_job || !asleep.is_empty() {
-                self.sleepers.add(asleep.into_iter().cloned());
-                self.has_external_job.notify_one();
+            if effects.has_external_job || !offline.is_empty() {
+                self.push_scanner.add(offline.into_iter().cloned());
+                self.job_added.notify_one();
             }
-            status::count(&effects);
+            status::record_effect_metrics(&effects);
             for destination in effects.outbox {
                 self.outbox.raise(self.shard, destination);
             }
@@ -459,17 +466,19 @@ impl Replica {
 
     /// Converts the error of a read outside apply. Damage is recorded, and the supervisor then takes the replica out of
     /// service.
-    pub fn read_failed(&self, error: roost_state::storage::Error) -> Error {
+    pub fn handle_read_error(&self, error: roost_state::storage::Error) -> Error {
         if matches!(error, roost_state::storage::Error::Corrupt { .. }) {
-            self.damage.lock().get_or_insert_with(|| error.to_string());
+            self.corruption
+                .lock()
+                .get_or_insert_with(|| error.to_string());
         }
         Error::Internal(error.to_string())
     }
 
     /// The damage that a read has found, if any.
     #[must_use]
-    pub fn damage(&self) -> Option<String> {
-        self.damage.lock().clone()
+    pub fn corruption(&self) -> Option<String> {
+        self.corruption.lock().clone()
     }
 
     /// Ends the attachments, then the replica's tasks, then its group.

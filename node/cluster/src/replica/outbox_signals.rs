@@ -12,16 +12,16 @@ use tokio::sync::Notify;
 #[derive(Debug)]
 pub struct OutboxSignals {
     raised: Mutex<BTreeSet<(ShardId, ShardId)>>,
-    some: Notify,
-    fill: ::metrics::Gauge,
+    notify: Notify,
+    gauge: ::metrics::Gauge,
 }
 
 impl Default for OutboxSignals {
     fn default() -> Self {
         Self {
             raised: Mutex::default(),
-            some: Notify::new(),
-            fill: metrics::OUTBOX_SIGNALS.handle(),
+            notify: Notify::new(),
+            gauge: metrics::OUTBOX_SIGNALS.handle(),
         }
     }
 }
@@ -32,9 +32,9 @@ impl OutboxSignals {
         {
             let mut raised = self.raised.lock();
             raised.insert((source, destination));
-            self.fill.set(raised.len() as f64);
+            self.gauge.set(raised.len() as f64);
         }
-        self.some.notify_one();
+        self.notify.notify_one();
     }
 
     /// Waits for the next signal. Only one task may call this at a time.
@@ -44,14 +44,14 @@ impl OutboxSignals {
                 return pair;
             }
             // A signal that is raised after `take` is not lost: `notify_one` stores a permit.
-            self.some.notified().await;
+            self.notify.notified().await;
         }
     }
 
     fn take(&self) -> Option<(ShardId, ShardId)> {
         let mut raised = self.raised.lock();
         let pair = raised.pop_first()?;
-        self.fill.set(raised.len() as f64);
+        self.gauge.set(raised.len() as f64);
         Some(pair)
     }
 }
@@ -64,24 +64,24 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_pair_is_signalled_once_until_it_is_taken() {
+    async fn coalesces_signals_until_consumed() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let signals = ::metrics::with_local_recorder(&recorder, OutboxSignals::default);
-        let waiting = || {
+        let pending = || {
             let text = recorder.handle().render();
             let mut lines = text.lines();
-            let fill = lines.find_map(|line| line.strip_prefix("roost_replica_outbox_signals "));
-            fill.map(str::to_owned)
+            let value = lines.find_map(|line| line.strip_prefix("roost_replica_outbox_signals "));
+            value.map(str::to_owned)
         };
         for _ in 0..3 {
             signals.raise(ShardId(1), ShardId(2));
             signals.raise(ShardId(1), ShardId(1));
         }
-        assert_eq!(waiting().as_deref(), Some("2"));
+        assert_eq!(pending().as_deref(), Some("2"));
         assert_eq!(signals.next().await, (ShardId(1), ShardId(1)));
-        assert_eq!(waiting().as_deref(), Some("1"));
+        assert_eq!(pending().as_deref(), Some("1"));
         assert_eq!(signals.next().await, (ShardId(1), ShardId(2)));
-        assert_eq!(waiting().as_deref(), Some("0"));
+        assert_eq!(pending().as_deref(), Some("0"));
         assert_eq!(signals.next().now_or_never(), None);
         signals.raise(ShardId(1), ShardId(2));
         assert_eq!(signals.next().await, (ShardId(1), ShardId(2)));

@@ -58,7 +58,7 @@ pub fn check_level(proposal: &Proposal, active_level: u32) -> Result<(), String>
 }
 
 /// Rejects a command that was damaged in transit.
-pub(super) fn check(proposal: &Proposal) -> Result<(), Error> {
+pub(super) fn verify_checksum(proposal: &Proposal) -> Result<(), Error> {
     if proposal.checksum == crc32c::crc32c(&proposal.command) {
         Ok(())
     } else {
@@ -78,7 +78,7 @@ mod tests {
     use crate::testing::{add, messages};
 
     #[test]
-    fn a_batch_of_encoded_commands_is_a_batch() {
+    fn encoded_batch_is_wire_compatible_with_batch() {
         let commands = [add("bob"), messages("bob", 1..=3)];
         let limits = Some(Limits {
             producers_max: 7,
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_names_its_size_and_its_needs() {
+    fn proposal_records_size_and_requirements() {
         let three = encode(messages("bob", 1..=3));
         assert_eq!((three.items, three.sends, three.may_wait), (3, true, false));
         assert!(encode(add("bob")).needs_time);
@@ -118,17 +118,17 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_command_is_rejected() {
-        let sound = encode(messages("bob", 1..=3));
-        assert!(check(&sound).is_ok());
-        for bit in 0..sound.command.len() * 8 {
-            let mut damaged = sound.command.to_vec();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let damaged = Proposal {
-                command: damaged.into(),
-                ..sound.clone()
+    fn rejects_corrupt_command() {
+        let intact = encode(messages("bob", 1..=3));
+        assert!(verify_checksum(&intact).is_ok());
+        for bit in 0..intact.command.len() * 8 {
+            let mut corrupt = intact.command.to_vec();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            let corrupt = Proposal {
+                command: corrupt.into(),
+                ..intact.clone()
             };
-            assert!(check(&damaged).is_err(), "bit {bit}");
+            assert!(verify_checksum(&corrupt).is_err(), "bit {bit}");
         }
     }
 }

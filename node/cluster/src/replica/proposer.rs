@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
-use roost_base::limits::Bound;
+use roost_base::limits::FairShare;
 use roost_base::metrics;
 use roost_base::types::ShardId;
 use roost_proto::storage::{EncodedBatch, Limits, Outcome, Proposal};
@@ -22,13 +22,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::clock::ShardClock;
 use super::error::Error;
-use super::fair_share::{Share, Shares};
+use super::fair_share::{SharePermit, UserShares};
 use super::linger::Linger;
 use crate::raft::{ProposeError, RaftGroup};
 
 /// Bounds of one proposal and of the queue in front of it. Every node uses the default; tests set lower ones.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
+pub struct ProposerLimits {
     /// Items in one proposal. Each message and each receipt counts as one item, every other command too.
     pub batch_entries_max: usize,
     /// Bytes in one proposal, unless a single command is larger.
@@ -41,7 +41,7 @@ pub struct Bounds {
     pub timeout: Duration,
 }
 
-impl Default for Bounds {
+impl Default for ProposerLimits {
     fn default() -> Self {
         Self {
             // Larger proposals save no more syncs, and delay the commands behind them.
@@ -57,7 +57,7 @@ impl Default for Bounds {
 
 /// What the leader writes into every batch, so that replicas with other settings and newer programs compute the same state.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules {
+pub struct BatchRules {
     /// From this node's settings.
     pub limits: Limits,
     /// The cluster's active feature level, as far as this node knows.
@@ -65,28 +65,28 @@ pub struct Rules {
 }
 
 /// Returns the rules that hold now.
-pub type RulesNow = Arc<dyn Fn() -> Rules + Send + Sync>;
+pub type RulesProvider = Arc<dyn Fn() -> BatchRules + Send + Sync>;
 
 /// Back-off for callers when the queue is full, milliseconds.
 const OVERLOAD_RETRY_MS: u64 = 50;
 
 /// A batch of this many commands is proposed without further delay. With 128 commands, users that came back at once waited a
 /// sixth longer for their queues.
-const ENOUGH: usize = 16;
+const FLUSH_THRESHOLD: usize = 16;
 
 /// The queue in front of a shard's log.
 pub(super) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
     pending_bytes: Arc<AtomicU64>,
-    shares: Shares,
+    shares: UserShares,
     paused: watch::Sender<bool>,
-    bounds: Bounds,
+    limits: ProposerLimits,
 }
 
 struct QueuedCommand {
     proposal: Proposal,
     /// What the command uses of its user's share, if shares are counted now.
-    _share: Option<Share>,
+    _share: Option<SharePermit>,
     reply: oneshot::Sender<Result<Outcome, Error>>,
 }
 
@@ -111,23 +111,23 @@ impl Proposer {
         shard: ShardId,
         group: Arc<RaftGroup>,
         clock: Arc<ShardClock>,
-        rules: RulesNow,
-        bounds: Bounds,
+        rules: RulesProvider,
+        limits: ProposerLimits,
         stop: CancellationToken,
     ) -> Self {
-        let (queue, waiting) = mpsc::channel(bounds.pending_max);
+        let (queue, receiver) = mpsc::channel(limits.pending_max);
         let (paused, is_paused) = watch::channel(false);
         let pending_bytes = Arc::new(AtomicU64::new(0));
-        let task = Task {
+        let task = ProposerTask {
             group,
             clock,
             rules,
-            bounds,
-            waiting,
+            limits,
+            receiver,
             is_paused,
             pending_bytes: Arc::clone(&pending_bytes),
-            carried: VecDeque::new(),
-            last_began: Instant::now(),
+            buffered: VecDeque::new(),
+            last_started: Instant::now(),
             pending_gauge: metrics::PENDING_PROPOSALS.of(shard),
             bytes_gauge: metrics::PENDING_BYTES.of(shard),
         };
@@ -135,9 +135,9 @@ impl Proposer {
         Self {
             queue,
             pending_bytes,
-            shares: Shares::default(),
+            shares: UserShares::default(),
             paused,
-            bounds,
+            limits,
         }
     }
 
@@ -149,14 +149,14 @@ impl Proposer {
         let (reply, outcome) = oneshot::channel();
         let bytes = proposal.command.len() as u64;
         let before = self.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let queued = before <= self.bounds.pending_bytes_max
-            && self.share(&proposal, before).is_ok_and(|share| {
-                let waiting = QueuedCommand {
+        let queued = before <= self.limits.pending_bytes_max
+            && self.acquire_share(&proposal, before).is_ok_and(|share| {
+                let command = QueuedCommand {
                     proposal,
                     _share: share,
                     reply,
                 };
-                self.queue.try_send(waiting).is_ok()
+                self.queue.try_send(command).is_ok()
             });
         if !queued {
             self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -173,21 +173,27 @@ impl Proposer {
 
     /// Counts a proposal against its user's share. `None` while the queue has ample room for all; an error if the share
     /// is used up.
-    fn share(&self, proposal: &Proposal, pending_bytes: u64) -> Result<Option<Share>, ()> {
-        let waiting = self.queue.max_capacity() - self.queue.capacity();
-        let commands = Bound {
-            max: self.bounds.pending_max as u64,
-            taken: waiting as u64,
+    fn acquire_share(
+        &self,
+        proposal: &Proposal,
+        pending_bytes: u64,
+    ) -> Result<Option<SharePermit>, ()> {
+        let queued = self.queue.max_capacity() - self.queue.capacity();
+        let commands = FairShare {
+            max: self.limits.pending_max as u64,
+            used: queued as u64,
         };
-        let all_bytes = Bound {
-            max: self.bounds.pending_bytes_max,
-            taken: pending_bytes,
+        let total_bytes = FairShare {
+            max: self.limits.pending_bytes_max,
+            used: pending_bytes,
         };
         let bytes = proposal.command.len() as u64;
-        if proposal.user == 0 || commands.is_ample(1) && all_bytes.is_ample(bytes) {
+        if proposal.user == 0 || commands.is_uncontended(1) && total_bytes.is_uncontended(bytes) {
             return Ok(None);
         }
-        let share = self.shares.take(proposal.user, bytes, commands, all_bytes);
+        let share = self
+            .shares
+            .try_acquire(proposal.user, bytes, commands, total_bytes);
         share.map(Some).ok_or(())
     }
 
@@ -197,49 +203,49 @@ impl Proposer {
     }
 }
 
-struct Task {
+struct ProposerTask {
     group: Arc<RaftGroup>,
     clock: Arc<ShardClock>,
-    rules: RulesNow,
-    bounds: Bounds,
-    waiting: mpsc::Receiver<QueuedCommand>,
+    rules: RulesProvider,
+    limits: ProposerLimits,
+    receiver: mpsc::Receiver<QueuedCommand>,
     is_paused: watch::Receiver<bool>,
     pending_bytes: Arc<AtomicU64>,
     /// Commands taken from the queue and not proposed yet; at most `batch_entries_max`.
-    carried: VecDeque<QueuedCommand>,
+    buffered: VecDeque<QueuedCommand>,
     /// When the last proposal began.
-    last_began: Instant,
+    last_started: Instant,
     pending_gauge: ::metrics::Gauge,
     bytes_gauge: ::metrics::Gauge,
 }
 
-impl Task {
+impl ProposerTask {
     async fn run(mut self) {
         let batch_commands = metrics::BATCH_COMMANDS.handle();
         let latency = metrics::PROPOSE_LATENCY.handle();
-        while self.gather().await {
+        while self.wait_for_batch().await {
             // Fails only when the `Proposer` has been dropped. Then no caller waits.
             if self.is_paused.wait_for(|paused| !paused).await.is_err() {
                 return;
             }
-            self.take_what_came();
+            self.drain_receiver();
             let (proposals, replies) = self.next_batch();
             batch_commands.record(proposals.len() as f64);
-            self.last_began = Instant::now();
+            self.last_started = Instant::now();
             if proposals.is_empty() {
                 continue;
             }
             let group = Arc::clone(&self.group);
-            let mut proposed = pin!(group.propose(self.entry(proposals)));
-            let outcomes = tokio::time::timeout(self.bounds.timeout, &mut proposed).await;
-            latency.record(self.last_began.elapsed());
-            let is_open = outcomes.is_err();
+            let mut proposed = pin!(group.propose(self.encode_entry(proposals)));
+            let outcomes = tokio::time::timeout(self.limits.timeout, &mut proposed).await;
+            latency.record(self.last_started.elapsed());
+            let timed_out = outcomes.is_err();
             let outcomes = outcomes.unwrap_or(Err(ProposeError::Unknown));
             if outcomes == Err(ProposeError::Unknown) {
                 metrics::UNKNOWN_PROPOSALS.handle().increment(1);
             }
-            answer(replies, outcomes.map_err(Error::from));
-            if is_open {
+            send_replies(replies, outcomes.map_err(Error::from));
+            if timed_out {
                 self.reject_until(proposed).await;
             }
         }
@@ -251,64 +257,65 @@ impl Task {
     async fn reject_until<T>(&mut self, settled: impl Future<Output = T>) {
         let mut settled = pin!(settled);
         loop {
-            while let Some(rejected) = self.carried.pop_front() {
+            while let Some(rejected) = self.buffered.pop_front() {
                 self.pending_bytes
                     .fetch_sub(rejected.bytes(), Ordering::Relaxed);
                 drop(rejected.reply.send(Err(Error::NotLeader { leader: None })));
             }
-            self.measure();
+            self.update_metrics();
             tokio::select! {
                 _ = &mut settled => return,
-                Some(next) = self.waiting.recv() => self.carried.push_back(next),
+                Some(next) = self.receiver.recv() => self.buffered.push_back(next),
             }
         }
     }
 
     /// Waits until a command is due, or until there are [`ENOUGH`]. False when the queue is closed.
-    async fn gather(&mut self) -> bool {
-        while self.carried.len() < ENOUGH.min(self.bounds.batch_entries_max) {
-            let delay = self.carried.iter().map(QueuedCommand::delay).min();
-            let next = match delay.map(|delay| self.last_began + delay) {
-                None => self.waiting.recv().await,
+    async fn wait_for_batch(&mut self) -> bool {
+        while self.buffered.len() < FLUSH_THRESHOLD.min(self.limits.batch_entries_max) {
+            let delay = self.buffered.iter().map(QueuedCommand::delay).min();
+            let next = match delay.map(|delay| self.last_started + delay) {
+                None => self.receiver.recv().await,
                 Some(due) if due <= Instant::now() => return true,
-                Some(due) => match tokio::time::timeout_at(due, self.waiting.recv()).await {
+                Some(due) => match tokio::time::timeout_at(due, self.receiver.recv()).await {
                     Ok(next) => next,
                     Err(_) => return true,
                 },
             };
             match next {
-                Some(next) => self.carried.push_back(next),
+                Some(next) => self.buffered.push_back(next),
                 None => return false,
             }
         }
         true
     }
 
-    fn take_what_came(&mut self) {
-        while self.room() > 0
-            && let Ok(more) = self.waiting.try_recv()
+    fn drain_receiver(&mut self) {
+        while self.remaining_capacity() > 0
+            && let Ok(next) = self.receiver.try_recv()
         {
-            self.carried.push_back(more);
+            self.buffered.push_back(next);
         }
     }
 
-    fn room(&self) -> usize {
-        self.bounds
+    fn remaining_capacity(&self) -> usize {
+        self.limits
             .batch_entries_max
-            .saturating_sub(self.carried.len())
+            .saturating_sub(self.buffered.len())
     }
 
     fn next_batch(&mut self) -> (Vec<Proposal>, Vec<oneshot::Sender<Result<Outcome, Error>>>) {
         let (mut items, mut bytes) = (0, 0);
         let (mut proposals, mut replies) = (Vec::new(), Vec::new());
-        while let Some(next) = self.carried.front() {
+        while let Some(next) = self.buffered.front() {
             items += next.proposal.items as usize;
             bytes += next.bytes();
-            let full = items > self.bounds.batch_entries_max || bytes > self.bounds.batch_bytes_max;
-            if full && !proposals.is_empty() {
+            let is_full =
+                items > self.limits.batch_entries_max || bytes > self.limits.batch_bytes_max;
+            if is_full && !proposals.is_empty() {
                 break;
             }
-            let next = self.carried.pop_front().expect("front was there");
+            let next = self.buffered.pop_front().expect("front was there");
             self.pending_bytes
                 .fetch_sub(next.bytes(), Ordering::Relaxed);
             // Drop the command if its caller has stopped waiting: the client will send it again.
@@ -317,19 +324,19 @@ impl Task {
                 replies.push(next.reply);
             }
         }
-        self.measure();
+        self.update_metrics();
         (proposals, replies)
     }
 
-    fn measure(&self) {
+    fn update_metrics(&self) {
         self.pending_gauge
-            .set((self.waiting.len() + self.carried.len()) as f64);
+            .set((self.receiver.len() + self.buffered.len()) as f64);
         self.bytes_gauge
             .set(self.pending_bytes.load(Ordering::Relaxed) as f64);
     }
 
     /// Encodes the proposals as one log entry.
-    fn entry(&self, proposals: Vec<Proposal>) -> Bytes {
+    fn encode_entry(&self, proposals: Vec<Proposal>) -> Bytes {
         let levels = proposals.iter().map(|proposal| proposal.feature_level);
         let (time, rules) = (self.clock.now(), (self.rules)());
         let batch = EncodedBatch {
@@ -359,7 +366,7 @@ impl From<ProposeError> for Error {
     }
 }
 
-fn answer(
+fn send_replies(
     replies: Vec<oneshot::Sender<Result<Outcome, Error>>>,
     outcomes: Result<Vec<Outcome>, Error>,
 ) {

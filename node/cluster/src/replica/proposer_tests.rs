@@ -7,9 +7,9 @@ use roost_proto::storage::{Ack, command, outcome};
 use super::*;
 use crate::replica::linger::Linger;
 use crate::replica::proposal::{encode, encode_lingering};
-use crate::testing::{SHARD, add, follower, leader, messages, noon, rules};
+use crate::testing::{SHARD, add, follower, leader, messages, noon_clock, rules};
 
-const BOUNDS: Bounds = Bounds {
+const LIMITS: ProposerLimits = ProposerLimits {
     batch_entries_max: 4,
     batch_bytes_max: 1 << 20,
     pending_max: 100,
@@ -17,13 +17,13 @@ const BOUNDS: Bounds = Bounds {
     timeout: Duration::from_secs(5),
 };
 
-fn start(group: &Arc<RaftGroup>, bounds: Bounds) -> Proposer {
+fn start(group: &Arc<RaftGroup>, limits: ProposerLimits) -> Proposer {
     Proposer::start(
         SHARD,
         Arc::clone(group),
-        noon(),
+        noon_clock(),
         rules(),
-        bounds,
+        limits,
         CancellationToken::new(),
     )
 }
@@ -32,29 +32,29 @@ fn ack() -> command::Command {
     command::Command::Ack(Ack::default())
 }
 
-fn entries(group: &RaftGroup) -> u64 {
-    group.state().now().last_log.unwrap()
+fn last_log_index(group: &RaftGroup) -> u64 {
+    group.state().current().last_log.unwrap()
 }
 
 /// Queues all commands while proposals are paused, then proposes them. Returns how many log entries they took.
-async fn at_once(bounds: Bounds, commands: Vec<command::Command>) -> u64 {
+async fn propose_together(limits: ProposerLimits, commands: Vec<command::Command>) -> u64 {
     let group = leader().await;
-    let proposer = start(&group, bounds);
+    let proposer = start(&group, limits);
     proposer.set_paused(true);
-    let before = entries(&group);
+    let before = last_log_index(&group);
     let proposed = join_all(commands.into_iter().map(|c| proposer.propose(encode(c))));
     let (outcomes, ()) = futures::join!(proposed, async { proposer.set_paused(false) });
     assert!(outcomes.iter().all(Result::is_ok));
     let mut state = group.state();
     let settled = state.wait_for(|state| state.last_applied == state.last_log);
     settled.await.unwrap();
-    entries(&group) - before
+    last_log_index(&group) - before
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_commands_share_a_batch_up_to_its_bounds() {
+async fn batches_queued_commands_up_to_limits() {
     let users = |count: usize| (0..count).map(|n| add(&format!("user{n}"))).collect();
-    assert_eq!(at_once(BOUNDS, users(10)).await, 3, "4, 4 and 2");
+    assert_eq!(propose_together(LIMITS, users(10)).await, 3, "4, 4 and 2");
     let messages = vec![
         add("bob"),
         messages("bob", 1..=3),
@@ -62,27 +62,31 @@ async fn waiting_commands_share_a_batch_up_to_its_bounds() {
         messages("bob", 7..=20),
     ];
     assert_eq!(
-        at_once(BOUNDS, messages).await,
+        propose_together(LIMITS, messages).await,
         3,
         "messages count each, and one command is never cut"
     );
-    let small = Bounds {
+    let small = ProposerLimits {
         batch_bytes_max: 1,
-        ..BOUNDS
+        ..LIMITS
     };
-    assert_eq!(at_once(small, users(3)).await, 3, "bytes count too");
+    assert_eq!(
+        propose_together(small, users(3)).await,
+        3,
+        "bytes count too"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn commands_are_applied_in_the_order_they_came() {
+async fn applies_commands_in_arrival_order() {
     let group = leader().await;
-    let proposer = start(&group, BOUNDS);
+    let proposer = start(&group, LIMITS);
     let commands = (1..=20).map(|n| match n {
         1 => add("bob"),
         n => messages("bob", n - 1..=n - 1),
     });
     let outcomes = join_all(commands.map(|c| proposer.propose(encode(c)))).await;
-    let places: Vec<u64> = outcomes
+    let seqs: Vec<u64> = outcomes
         .into_iter()
         .skip(1)
         .map(|outcome| match outcome.unwrap().outcome {
@@ -90,37 +94,37 @@ async fn commands_are_applied_in_the_order_they_came() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(places, (1..=19).collect::<Vec<_>>());
+    assert_eq!(seqs, (1..=19).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_rejects_and_recovers() {
+async fn full_queue_rejects_and_recovers() {
     let group = leader().await;
-    let by_count = Bounds {
+    let by_count = ProposerLimits {
         pending_max: 2,
-        ..BOUNDS
+        ..LIMITS
     };
-    let by_bytes = Bounds {
+    let by_bytes = ProposerLimits {
         pending_bytes_max: 20,
-        ..BOUNDS
+        ..LIMITS
     };
-    for bounds in [by_count, by_bytes] {
-        let proposer = start(&group, bounds);
+    for limits in [by_count, by_bytes] {
+        let proposer = start(&group, limits);
         proposer.set_paused(true);
         // This loop does not yield, so the proposer's task has not taken any command yet.
-        let mut held = vec![];
+        let mut pending = vec![];
         let rejected = loop {
             let mut proposed = Box::pin(proposer.propose(encode(add("bob"))));
             match proposed.as_mut().now_or_never() {
-                None => held.push(proposed),
+                None => pending.push(proposed),
                 Some(outcome) => break outcome,
             }
-            assert!(held.len() < 10);
+            assert!(pending.len() < 10);
         };
         assert!(matches!(rejected, Err(Error::Overloaded { .. })));
-        assert_eq!(held.len(), 2);
+        assert_eq!(pending.len(), 2);
         proposer.set_paused(false);
-        assert!(join_all(held).await.iter().all(Result::is_ok));
+        assert!(join_all(pending).await.iter().all(Result::is_ok));
         assert_eq!(proposer.pending_bytes.load(Ordering::Relaxed), 0);
         assert!(proposer.propose(encode(add("bob"))).await.is_ok());
     }
@@ -128,49 +132,49 @@ async fn a_full_queue_rejects_and_recovers() {
 
 /// One device with large messages once took all the room of a shard.
 #[tokio::test(start_paused = true)]
-async fn a_user_that_floods_a_shard_leaves_room_for_others() {
+async fn flooding_user_leaves_capacity_for_others() {
     let group = leader().await;
-    let by_count = Bounds {
+    let by_count = ProposerLimits {
         pending_max: 16,
-        ..BOUNDS
+        ..LIMITS
     };
-    let by_bytes = Bounds {
+    let by_bytes = ProposerLimits {
         pending_bytes_max: 1_000,
-        ..BOUNDS
+        ..LIMITS
     };
-    for bounds in [by_count, by_bytes] {
-        let proposer = start(&group, bounds);
+    for limits in [by_count, by_bytes] {
+        let proposer = start(&group, limits);
         proposer.set_paused(true);
-        let mut held = vec![];
-        let mut waits = |command| {
+        let mut pending = vec![];
+        let mut is_queued = |command| {
             let mut proposed = Box::pin(proposer.propose(encode(command)));
-            let waits = proposed.as_mut().now_or_never().is_none();
-            held.extend(waits.then_some(proposed));
-            waits
+            let is_queued = proposed.as_mut().now_or_never().is_none();
+            pending.extend(is_queued.then_some(proposed));
+            is_queued
         };
-        let flood = (0..100).take_while(|_| waits(messages("bob", 1..=1)));
-        let taken = flood.count();
-        assert!((3..=12).contains(&taken), "{taken}");
-        let of_another = command::Command::Ack(Ack {
+        let flood = (0..100).take_while(|_| is_queued(messages("bob", 1..=1)));
+        let accepted = flood.count();
+        assert!((3..=12).contains(&accepted), "{accepted}");
+        let other_user_command = command::Command::Ack(Ack {
             user: "bob".to_owned(),
             ..Ack::default()
         });
-        assert!(waits(of_another));
+        assert!(is_queued(other_user_command));
         proposer.set_paused(false);
-        assert!(join_all(held).await.iter().all(Result::is_ok));
+        assert!(join_all(pending).await.iter().all(Result::is_ok));
         assert!(proposer.shares.is_empty());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_holds_proposals_back() {
+async fn pause_blocks_proposals() {
     let group = leader().await;
-    let proposer = start(&group, BOUNDS);
+    let proposer = start(&group, LIMITS);
     proposer.set_paused(true);
-    let held = proposer.propose(encode(add("bob")));
-    let held = tokio::time::timeout(Duration::from_secs(60), held).await;
-    assert!(held.is_err());
-    let before = entries(&group);
+    let pending = proposer.propose(encode(add("bob")));
+    let pending = tokio::time::timeout(Duration::from_secs(60), pending).await;
+    assert!(pending.is_err());
+    let before = last_log_index(&group);
     proposer.set_paused(false);
     // The command whose caller has stopped waiting is not proposed.
     let outcome = proposer.propose(encode(messages("bob", 1..=1))).await;
@@ -178,13 +182,13 @@ async fn a_pause_holds_proposals_back() {
         panic!("not a send's outcome");
     };
     assert!(send.responses[0].error.is_some(), "bob was never added");
-    assert_eq!(entries(&group), before + 1);
+    assert_eq!(last_log_index(&group), before + 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_leader_proposes() {
+async fn only_leader_proposes() {
     let group = follower().await;
-    let proposer = start(&group, BOUNDS);
+    let proposer = start(&group, LIMITS);
     let rejected = proposer.propose(encode(add("bob"))).await;
     assert!(
         matches!(rejected, Err(Error::NotLeader { leader: None })),
@@ -196,18 +200,18 @@ async fn only_a_leader_proposes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn background_commands_join_the_next_proposal_or_leave_after_a_delay() {
+async fn lingering_commands_join_next_proposal_or_flush_after_delay() {
     let group = leader().await;
-    let proposer = start(&group, BOUNDS);
+    let proposer = start(&group, LIMITS);
     tokio::time::sleep(Linger::DELAY).await;
-    let began = Instant::now();
+    let started = Instant::now();
     assert!(proposer.propose(encode_lingering(ack())).await.is_ok());
     assert!(
-        began.elapsed() < Linger::DELAY,
+        started.elapsed() < Linger::DELAY,
         "an idle shard proposes at once"
     );
 
-    let before = entries(&group);
+    let before = last_log_index(&group);
     let early = proposer.propose(encode_lingering(ack()));
     let later = async {
         tokio::time::sleep(Linger::DELAY / 5).await;
@@ -216,22 +220,22 @@ async fn background_commands_join_the_next_proposal_or_leave_after_a_delay() {
     let (early, later) = futures::join!(early, later);
     assert!(early.is_ok() && later.is_ok());
     assert!(
-        began.elapsed() >= Linger::DELAY,
+        started.elapsed() >= Linger::DELAY,
         "a busy shard delays the batch"
     );
-    assert_eq!(entries(&group), before + 1);
+    assert_eq!(last_log_index(&group), before + 1);
 
-    let (before, began) = (entries(&group), Instant::now());
-    let patient = proposer.propose(encode_lingering(ack()));
+    let (before, started) = (last_log_index(&group), Instant::now());
+    let lingering = proposer.propose(encode_lingering(ack()));
     let urgent = async {
         tokio::time::sleep(Linger::DELAY / 5).await;
         proposer.propose(encode(add("bob"))).await
     };
-    let (patient, urgent) = futures::join!(patient, urgent);
-    assert!(patient.is_ok() && urgent.is_ok());
+    let (lingering, urgent) = futures::join!(lingering, urgent);
+    assert!(lingering.is_ok() && urgent.is_ok());
     assert!(
-        began.elapsed() < Linger::DELAY,
+        started.elapsed() < Linger::DELAY,
         "the delayed command joins the urgent one"
     );
-    assert_eq!(entries(&group), before + 1);
+    assert_eq!(last_log_index(&group), before + 1);
 }

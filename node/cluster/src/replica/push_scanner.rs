@@ -9,43 +9,43 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use roost_base::types::{DeviceId, UserId};
 use roost_proto::storage::{DeviceName, WakeDevices, command};
-use roost_state::shard::need;
+use roost_state::shard::required_push;
 use tokio::time::Instant;
 
 use super::{Error, Replica, reader};
 
 /// Devices that wait for their wake-up to be planned. If there are more, all queues are looked through again.
-const WAITING_MAX: usize = 16_384;
+const PENDING_DEVICES_MAX: usize = 16_384;
 /// Devices in one command.
 const DEVICES_MAX: usize = 256;
 /// Queues that are looked at in one round of a second.
 const PAGE_QUEUES: usize = 1_024;
 /// The time that clients have to attach at a new leader.
-const ATTACH_WITHIN: Duration = Duration::from_secs(30);
+const ATTACH_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(super) struct Sleepers(Mutex<State>);
+pub(super) struct PushScanner(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    waiting: BTreeSet<(UserId, DeviceId)>,
-    search: Option<Search>,
+    pending: BTreeSet<(UserId, DeviceId)>,
+    scan: Option<Scan>,
 }
 
 /// A look through all queues.
-struct Search {
-    from: Instant,
+struct Scan {
+    start_at: Instant,
     /// The last queue that was looked at: its next expiry time and its user.
     after: Option<(u64, UserId)>,
 }
 
-impl Sleepers {
+impl PushScanner {
     /// Begins to look through all queues, because this replica leads from now on.
-    pub(super) fn search(&self) {
+    pub(super) fn start_scan(&self) {
         let mut state = self.0.lock();
-        state.waiting.clear();
-        state.search = Some(Search {
-            from: Instant::now() + ATTACH_WITHIN,
+        state.pending.clear();
+        state.scan = Some(Scan {
+            start_at: Instant::now() + ATTACH_GRACE_PERIOD,
             after: None,
         });
     }
@@ -54,36 +54,36 @@ impl Sleepers {
     pub(super) fn add(&self, devices: impl IntoIterator<Item = (UserId, DeviceId)>) {
         let mut state = self.0.lock();
         for device in devices {
-            if state.waiting.len() >= WAITING_MAX {
-                state.search = Some(Search {
-                    from: Instant::now(),
+            if state.pending.len() >= PENDING_DEVICES_MAX {
+                state.scan = Some(Scan {
+                    start_at: Instant::now(),
                     after: None,
                 });
                 return;
             }
-            state.waiting.insert(device);
+            state.pending.insert(device);
         }
     }
 
     /// Plans the wake-ups that are needed now. After an error it looks through all queues again.
-    pub(super) async fn wake(&self, replica: &Replica) -> Result<(), Error> {
-        self.add(replica.delivery.take_left());
-        let planned = self.plan(replica).await;
-        planned.inspect_err(|_| self.search())
+    pub(super) async fn schedule_pushes(&self, replica: &Replica) -> Result<(), Error> {
+        self.add(replica.delivery.take_detached());
+        let result = self.schedule_pending(replica).await;
+        result.inspect_err(|_| self.start_scan())
     }
 
-    async fn plan(&self, replica: &Replica) -> Result<(), Error> {
-        self.look_further(replica)?;
+    async fn schedule_pending(&self, replica: &Replica) -> Result<(), Error> {
+        self.scan_next_page(replica)?;
         loop {
             let devices: Vec<DeviceName> = {
                 let mut state = self.0.lock();
-                let waiting = std::iter::from_fn(|| state.waiting.pop_first());
-                waiting.take(DEVICES_MAX).map(name).collect()
+                let pending = std::iter::from_fn(|| state.pending.pop_first());
+                pending.take(DEVICES_MAX).map(device_name).collect()
             };
             if devices.is_empty() {
                 return Ok(());
             }
-            let devices = asleep(replica, devices)?;
+            let devices = filter_needing_push(replica, devices)?;
             if !devices.is_empty() {
                 let wake = command::Command::WakeDevices(WakeDevices { devices });
                 replica.propose(wake).await?;
@@ -92,28 +92,30 @@ impl Sleepers {
     }
 
     /// Looks at the next queues, if all queues are to be looked through.
-    fn look_further(&self, replica: &Replica) -> Result<(), Error> {
-        let after = match &self.0.lock().search {
-            Some(search) if search.from <= Instant::now() => search.after.clone(),
+    fn scan_next_page(&self, replica: &Replica) -> Result<(), Error> {
+        let after = match &self.0.lock().scan {
+            Some(scan) if scan.start_at <= Instant::now() => scan.after.clone(),
             _ => return Ok(()),
         };
         let (view, now_ms) = (replica.view(), replica.clock.now_ms());
         let reader = reader(&view);
-        let failed = |error| replica.read_failed(error);
-        let queues = reader.queues(after.as_ref(), PAGE_QUEUES).map_err(failed)?;
+        let on_error = |error| replica.handle_read_error(error);
+        let queues = reader
+            .queues(after.as_ref(), PAGE_QUEUES)
+            .map_err(on_error)?;
         let mut found = Vec::new();
         for (_, name) in &queues {
-            let user = reader.user(name.as_str()).map_err(failed)?;
+            let user = reader.user(name.as_str()).map_err(on_error)?;
             let user = user.unwrap_or_default();
             let devices = user.devices.iter();
-            let asleep = devices.filter(|device| need(&user, device, now_ms).is_some());
-            found.extend(asleep.map(|device| (name.clone(), DeviceId(device.device))));
+            let targets = devices.filter(|device| required_push(&user, device, now_ms).is_some());
+            found.extend(targets.map(|device| (name.clone(), DeviceId(device.device))));
         }
         let next = queues.into_iter().last();
         let mut state = self.0.lock();
-        match (next, &mut state.search) {
-            (Some(last), Some(search)) => search.after = Some(last),
-            _ => state.search = None,
+        match (next, &mut state.scan) {
+            (Some(last), Some(scan)) => scan.after = Some(last),
+            _ => state.scan = None,
         }
         drop(state);
         self.add(found);
@@ -122,29 +124,34 @@ impl Sleepers {
 }
 
 /// Of these devices, those that are away and need a wake-up.
-fn asleep(replica: &Replica, devices: Vec<DeviceName>) -> Result<Vec<DeviceName>, Error> {
+fn filter_needing_push(
+    replica: &Replica,
+    devices: Vec<DeviceName>,
+) -> Result<Vec<DeviceName>, Error> {
     let (view, now_ms) = (replica.view(), replica.clock.now_ms());
     let reader = reader(&view);
-    let mut asleep = Vec::new();
+    let mut targets = Vec::new();
     for device in devices {
         let user = reader.user(&device.user);
-        let user = user.map_err(|error| replica.read_failed(error))?;
+        let user = user.map_err(|error| replica.handle_read_error(error))?;
         let user = user.unwrap_or_default();
         let mut rows = user.devices.iter();
         let row = rows.find(|row| row.device == device.device);
-        if row.is_some_and(|row| need(&user, row, now_ms).is_some()) && is_away(replica, &device) {
-            asleep.push(device);
+        if row.is_some_and(|row| required_push(&user, row, now_ms).is_some())
+            && is_offline(replica, &device)
+        {
+            targets.push(device);
         }
     }
-    Ok(asleep)
+    Ok(targets)
 }
 
-fn is_away(replica: &Replica, device: &DeviceName) -> bool {
+fn is_offline(replica: &Replica, device: &DeviceName) -> bool {
     let user = UserId::parse(&device.user);
     user.is_ok_and(|user| !replica.delivery.is_attached(&user, DeviceId(device.device)))
 }
 
-fn name((user, device): (UserId, DeviceId)) -> DeviceName {
+fn device_name((user, device): (UserId, DeviceId)) -> DeviceName {
     DeviceName {
         user: user.to_string(),
         device: device.0,

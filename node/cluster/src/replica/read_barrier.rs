@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_base::types::ShardId;
 use roost_base::{failpoints, metrics};
 use tokio::sync::{mpsc, oneshot};
@@ -15,30 +15,30 @@ use super::error::Error;
 use crate::raft::RaftGroup;
 
 /// Most reads that may wait. Further reads are rejected with a back-off.
-const WAITING_MAX: usize = 16 * 1024;
+const PENDING_READS_MAX: usize = 16 * 1024;
 
 /// Back-off for rejected reads, milliseconds.
 const OVERLOAD_RETRY_MS: u64 = 50;
 
 /// Average time between two confirmations while reads keep arriving, for example when thousands of clients reconnect at
 /// once.
-const PACE: Duration = Duration::from_millis(20);
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
 /// After a pause, confirmations may run ahead of that pace by this much: a login is two reads in a row and must not be
 /// delayed.
-const AHEAD: Duration = PACE.saturating_mul(2);
+const BURST_ALLOWANCE: Duration = CONFIRM_INTERVAL.saturating_mul(2);
 
 /// Confirms the reads of one shard.
-pub(super) struct Barrier {
-    waiting: mpsc::Sender<oneshot::Sender<Result<(), Error>>>,
+pub(super) struct ReadBarrier {
+    sender: mpsc::Sender<oneshot::Sender<Result<(), Error>>>,
 }
 
-impl Barrier {
+impl ReadBarrier {
     /// Starts the task that confirms; it ends with `stop`.
     pub(super) fn start(shard: ShardId, group: Arc<RaftGroup>, stop: CancellationToken) -> Self {
-        let (waiting, queue) = mpsc::channel(WAITING_MAX);
-        let fill = metrics::WAITING_READS.of(shard);
-        tokio::spawn(async move { stop.run_until_cancelled(run(group, queue, fill)).await });
-        Self { waiting }
+        let (sender, queue) = mpsc::channel(PENDING_READS_MAX);
+        let gauge = metrics::PENDING_READS.of(shard);
+        tokio::spawn(async move { stop.run_until_cancelled(run(group, queue, gauge)).await });
+        Self { sender }
     }
 
     /// Returns once a quorum has confirmed, after the start of this call, that this replica leads, and once everything
@@ -47,11 +47,11 @@ impl Barrier {
     /// # Errors
     /// [`Error::NotLeader`], [`Error::Overloaded`], [`Error::Stopping`].
     pub(super) async fn confirm(&self) -> Result<(), Error> {
-        if failpoints::on(Break::StaleReads) {
+        if failpoints::on(Failpoint::StaleReads) {
             return Ok(());
         }
         let (reply, response) = oneshot::channel();
-        self.waiting.try_send(reply).map_err(|error| match error {
+        self.sender.try_send(reply).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Error::Overloaded {
                 retry_after_ms: OVERLOAD_RETRY_MS,
             },
@@ -64,20 +64,20 @@ impl Barrier {
 async fn run(
     group: Arc<RaftGroup>,
     mut queue: mpsc::Receiver<oneshot::Sender<Result<(), Error>>>,
-    fill: ::metrics::Gauge,
+    gauge: ::metrics::Gauge,
 ) {
     let mut readers = Vec::new();
     let mut due = Instant::now();
-    while queue.recv_many(&mut readers, WAITING_MAX).await > 0 {
+    while queue.recv_many(&mut readers, PENDING_READS_MAX).await > 0 {
         // Reads that arrive during the confirmation are counted in the next round.
-        fill.set(readers.len() as f64);
+        gauge.set(readers.len() as f64);
         let confirmed = group.confirm_read().await.map_err(Error::from);
         for reader in readers.drain(..) {
             // Sending fails if the caller has stopped waiting.
             drop(reader.send(confirmed.clone()));
         }
-        fill.set(queue.len() as f64);
-        due = due.max(Instant::now()) + PACE;
-        tokio::time::sleep_until(due - AHEAD).await;
+        gauge.set(queue.len() as f64);
+        due = due.max(Instant::now()) + CONFIRM_INTERVAL;
+        tokio::time::sleep_until(due - BURST_ALLOWANCE).await;
     }
 }

@@ -1,7 +1,7 @@
 //! Whether this node is fit to serve: its disk answers, it hears other nodes, and its replicas have caught up.
 
 use parking_lot::Mutex;
-use roost_base::failure_detector::{CutOff, NO_MAJORITY_MAX};
+use roost_base::failure_detector::{NO_MAJORITY_MAX, PartitionDetector};
 use roost_base::metrics;
 use tokio::sync::watch;
 
@@ -10,15 +10,15 @@ use crate::raft::Role;
 
 /// The faults that the last check of this node has found.
 #[derive(Default)]
-pub(super) struct Fitness {
+pub(super) struct NodeFaults {
     /// A sync takes longer than [`Timing::sync_max`](crate::raft::Timing::sync_max).
-    pub(super) disk_hangs: watch::Sender<bool>,
-    is_cut_off: watch::Sender<bool>,
-    cut_off: Mutex<CutOff>,
+    pub(super) disk_stalled: watch::Sender<bool>,
+    is_partitioned: watch::Sender<bool>,
+    partition_detector: Mutex<PartitionDetector>,
 }
 
 /// Returns whether the value has changed.
-fn set(flag: &watch::Sender<bool>, value: bool) -> bool {
+fn set_flag(flag: &watch::Sender<bool>, value: bool) -> bool {
     flag.send_if_modified(|flag| std::mem::replace(flag, value) != value)
 }
 
@@ -28,9 +28,9 @@ impl Replicas {
     /// While a sync hangs, this node can acknowledge nothing. Its replicas serve no request, callers that wait here are told to
     /// ask another node, and without heartbeats other nodes take over its shards.
     pub fn check_node(&self) -> bool {
-        let sync_began = self.context.syncer.outstanding_since();
-        let hangs = sync_began.is_some_and(|began| began.elapsed() > self.timing.sync_max);
-        if set(&self.fitness.disk_hangs, hangs) && hangs {
+        let sync_started = self.context.syncer.outstanding_since();
+        let stalled = sync_started.is_some_and(|started| started.elapsed() > self.timing.sync_max);
+        if set_flag(&self.faults.disk_stalled, stalled) && stalled {
             tracing::warn!(
                 "a sync takes long; the node stops its heartbeats, so that other nodes lead its shards"
             );
@@ -38,25 +38,32 @@ impl Replicas {
         }
         let running = self
             .groups()
-            .filter(|group| group.lead().borrow().role != Role::Stopped);
+            .filter(|group| group.leader_info().borrow().role != Role::Stopped);
         let silences = running.map(|group| group.silence());
         let election_max = self.timing.election_max;
-        let cut_off = self.fitness.cut_off.lock().check(silences, election_max);
-        match (set(&self.fitness.is_cut_off, cut_off), cut_off) {
+        let partitioned = self
+            .faults
+            .partition_detector
+            .lock()
+            .check(silences, election_max);
+        match (
+            set_flag(&self.faults.is_partitioned, partitioned),
+            partitioned,
+        ) {
             (true, true) => {
                 tracing::warn!("this node hears no other node; it sends its clients to other nodes")
             }
             (true, false) => tracing::info!("this node hears other nodes again"),
             (false, _) => {}
         }
-        !hangs
+        !stalled
     }
 
     /// Whether this node is cut off from the others, by its last [check](Self::check_node). Clients are then better served by
     /// the other nodes, which have elected new leaders or cannot be reached from anywhere.
     #[must_use]
-    pub fn cut_off(&self) -> watch::Receiver<bool> {
-        self.fitness.is_cut_off.subscribe()
+    pub fn watch_partitioned(&self) -> watch::Receiver<bool> {
+        self.faults.is_partitioned.subscribe()
     }
 
     /// Checks that this node hears other nodes, and that every replica here has heard from a leader since it was opened, and has
@@ -71,25 +78,25 @@ impl Replicas {
         if replicas.is_empty() {
             return Err("no replica serves on this node".to_owned());
         }
-        if *self.fitness.is_cut_off.borrow() {
-            let why = "this node hears no leader and no majority of any of its shards; do most nodes run, and can it reach them?";
-            return Err(why.to_owned());
+        if *self.faults.is_partitioned.borrow() {
+            let reason = "this node hears no leader and no majority of any of its shards; do most nodes run, and can it reach them?";
+            return Err(reason.to_owned());
         }
         let placement = self.context.placement();
-        let mut arrived = replicas
+        let mut established = replicas
             .iter()
             .filter(|replica| !placement.is_arriving(replica.shard(), replica.id()));
-        arrived.try_for_each(|replica| readiness(replica))
+        established.try_for_each(|replica| check_replica_ready(replica))
     }
 }
 
-fn readiness(replica: &Replica) -> Result<(), String> {
+fn check_replica_ready(replica: &Replica) -> Result<(), String> {
     /// Entries by which a ready replica may lag.
     const LAG_MAX: u64 = 1_000;
     let (shard, group) = (replica.shard(), replica.group());
-    let (lag, receiving) = (group.lag_entries(), group.receiving());
-    let state = group.state().now();
-    let reason = if let Some(failed) = &state.failed {
+    let (lag, receiving) = (group.lag_entries(), group.incoming_snapshot());
+    let state = group.state().current();
+    let reason = if let Some(failed) = &state.failure {
         format!("the replica of shard {shard} has failed: {failed:?}")
     } else if let Some(receiving) = receiving {
         format!(

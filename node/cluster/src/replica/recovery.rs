@@ -9,7 +9,7 @@ use futures::future::{BoxFuture, Shared, join_all};
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{ClockRequest, RecoverResponse, Request, StatusRequest, request, response};
 use roost_proto::storage::LocalReplica;
-use roost_state::meta::Recovering;
+use roost_state::meta::RecoveringMetaShard;
 use roost_state::shard::Leap;
 
 use super::{Error, Replicas};
@@ -17,25 +17,25 @@ use crate::peer::Lane;
 use crate::raft::{self, State, Survivor};
 
 /// How long another node may take to answer. If it answers, its vote still counts.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a caller waits for the end of a recovery, which copies the shard. Then it has to ask again.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A recovery that is under way.
-pub(super) type Recovery = Shared<BoxFuture<'static, Result<ReplicaId, String>>>;
+pub(super) type RecoveryFuture = Shared<BoxFuture<'static, Result<ReplicaId, String>>>;
 
 /// State of a voter, as its node reports it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Presence {
+enum VoterStatus {
     /// The replica runs.
-    Open,
+    Running,
     /// The node runs without the replica, which is lost or damaged.
     Missing,
     /// The node runs but does not report its replicas.
     Unknown,
     /// The node does not answer.
-    Silent,
+    Unreachable,
 }
 
 impl Replicas {
@@ -50,56 +50,65 @@ impl Replicas {
         shard: ShardId,
         lost: Vec<NodeId>,
     ) -> Result<Option<ReplicaId>, Error> {
-        let begin = || {
+        let start = || {
             let replicas = Arc::clone(self);
             // A task of its own, because the replica must be opened again even if the caller has gone.
             let task = tokio::spawn(async move {
-                let recovered = replicas.continue_alone(shard, &lost).await;
+                let recovered = replicas.recover_as_sole_voter(shard, &lost).await;
                 // An error stays until a caller has heard it. A success can be seen from the replica.
                 if recovered.is_ok() {
                     replicas.recoveries.lock().remove(&shard);
                 }
                 recovered
             });
-            let done = task.map(|done| done.unwrap_or_else(|error| Err(error.to_string())));
-            done.boxed().shared()
+            let result = task.map(|result| result.unwrap_or_else(|error| Err(error.to_string())));
+            result.boxed().shared()
         };
         let recovery = self
             .recoveries
             .lock()
             .entry(shard)
-            .or_insert_with(begin)
+            .or_insert_with(start)
             .clone();
-        let Ok(done) = tokio::time::timeout(ASK_AGAIN, recovery).await else {
+        let Ok(result) = tokio::time::timeout(WAIT_TIMEOUT, recovery).await else {
             return Ok(None);
         };
         self.recoveries.lock().remove(&shard);
-        done.map(Some).map_err(Error::Internal)
+        result.map(Some).map_err(Error::Internal)
     }
 
     /// What a recovery from this node's replica of a shard would keep, and why it is not possible now.
     ///
     /// # Errors
     /// [`Error::NoReplica`], and damage to the replica.
-    pub async fn survey(&self, shard: ShardId, lost: &[NodeId]) -> Result<RecoverResponse, Error> {
-        let is_under_way = |recovery: &Recovery| recovery.peek().is_none();
-        if self.recoveries.lock().get(&shard).is_some_and(is_under_way) {
+    pub async fn preview_recovery(
+        &self,
+        shard: ShardId,
+        lost: &[NodeId],
+    ) -> Result<RecoverResponse, Error> {
+        let is_in_progress = |recovery: &RecoveryFuture| recovery.peek().is_none();
+        if self
+            .recoveries
+            .lock()
+            .get(&shard)
+            .is_some_and(is_in_progress)
+        {
             return Ok(RecoverResponse {
                 in_progress: true,
                 ..RecoverResponse::default()
             });
         }
         let replica = self.get(shard).ok_or(Error::NoReplica)?;
-        let state = replica.group().state().now();
-        let obstacle = self.check_majority_is_lost(&state, replica.id(), lost);
+        let state = replica.group().state().current();
+        let blocked_reason = self.check_majority_is_lost(&state, replica.id(), lost);
         let end = replica.group().log_end();
-        let end = end.map_err(|error| replica.read_failed(error))?;
-        let obstacle = obstacle.await.err().unwrap_or_default();
+        let end = end.map_err(|error| replica.handle_read_error(error))?;
+        let blocked_reason = blocked_reason.await.err().unwrap_or_default();
         // A former leader that has just restarted still takes itself for the leader.
-        let has_majority = state.voters == [replica.id()] || !obstacle.is_empty();
+        let has_majority = state.voters == [replica.id()] || !blocked_reason.is_empty();
         Ok(RecoverResponse {
-            blocked_reason: obstacle,
-            is_leader: replica.serves() && has_majority,
+            blocked_reason,
+            is_leader: replica.is_serving() && has_majority,
             last_term: end.term,
             last_index: end.index,
             newest_ms: end.newest_ms,
@@ -107,13 +116,13 @@ impl Replicas {
         })
     }
 
-    async fn continue_alone(
+    async fn recover_as_sole_voter(
         self: &Arc<Self>,
         shard: ShardId,
         lost: &[NodeId],
     ) -> Result<ReplicaId, String> {
         let (id, state) = match self.get(shard) {
-            Some(replica) => (replica.id(), replica.group().state().now()),
+            Some(replica) => (replica.id(), replica.group().state().current()),
             None => return Err("this node has no replica of the shard".to_owned()),
         };
         if state.voters == [id] {
@@ -125,38 +134,38 @@ impl Replicas {
         }
         tracing::warn!(%shard, replica = %id, "the shard has lost its majority and continues with this replica alone; messages may be lost");
         self.close(shard).await;
-        let heard = self.context.placement();
+        let placement = self.context.placement();
         let machine = match shard {
-            ShardId::META => Arc::new(Recovering {
-                admin_token: heard.admin_token.clone(),
-                active_level: heard.active_level,
+            ShardId::META => Arc::new(RecoveringMetaShard {
+                admin_token: placement.admin_token.clone(),
+                active_level: placement.active_level,
             }),
             _ => self.machine(shard),
         };
-        let earlier = heard.recoveries.iter().filter(|it| it.shard == shard.0);
+        let earlier = placement.recoveries.iter().filter(|it| it.shard == shard.0);
         let recovered = raft::recover(Survivor {
             shard,
             replica: id,
-            node: self.context.me,
+            node: self.context.node_id,
             store: Arc::clone(&self.context.store),
             syncer: Arc::clone(&self.context.syncer),
             machine,
             leap: Leap::recovery(earlier.count()),
         });
         let recovered = recovered.await.map_err(|error| error.to_string());
-        let continues = match recovered {
+        let active_id = match recovered {
             Ok(()) => id.successor(),
             Err(_) => id,
         };
         let row = LocalReplica {
             shard: shard.0,
-            replica: continues.0,
+            replica: active_id.0,
             ..LocalReplica::default()
         };
         let opened = self.open(&row, None).await;
         recovered?;
         opened.map_err(|error| error.to_string())?;
-        Ok(continues)
+        Ok(active_id)
     }
 
     /// # Errors
@@ -178,28 +187,33 @@ impl Replicas {
         let probes = voters.map(async |(id, node)| (node, self.probe(node, id).await));
         let probes = join_all(probes).await;
         let placement = self.context.placement();
-        for (node, presence) in &probes {
+        for (node, status) in &probes {
             let name = self.node_name(*node);
-            match presence {
-                Presence::Silent if !lost.contains(node) && !placement.has_left(*node) => {
+            match status {
+                VoterStatus::Unreachable if !lost.contains(node) && !placement.has_left(*node) => {
                     return Err(format!(
                         "node {name} does not answer and may return. If its disk is lost for good, add --lost {name}"
                     ));
                 }
-                Presence::Unknown => {
+                VoterStatus::Unknown => {
                     return Err(format!(
                         "node {name} runs but does not report its replicas; check its disk, and try again"
                     ));
                 }
-                Presence::Open | Presence::Missing | Presence::Silent => {}
+                VoterStatus::Running | VoterStatus::Missing | VoterStatus::Unreachable => {}
             }
         }
-        let count = |wanted| probes.iter().filter(|(_, found)| *found == wanted).count();
-        let (open, missing) = (count(Presence::Open), count(Presence::Missing));
-        if 2 * open > state.voters.len() {
+        let count = |expected| {
+            probes
+                .iter()
+                .filter(|(_, actual)| *actual == expected)
+                .count()
+        };
+        let (running, missing) = (count(VoterStatus::Running), count(VoterStatus::Missing));
+        if 2 * running > state.voters.len() {
             Err("most of the shard's replicas are up, so it needs no recovery".to_owned())
-        } else if 2 * (open + missing) > state.voters.len() {
-            Err(self.advise_stopping(&probes))
+        } else if 2 * (running + missing) > state.voters.len() {
+            Err(self.format_stop_advice(&probes))
         } else {
             Ok(())
         }
@@ -208,11 +222,11 @@ impl Replicas {
     /// Tells the operator what to do about nodes that run without their replicas. They must be
     /// stopped and named as lost: their stores may only be unmounted or set aside, and would form a
     /// second majority if they came back.
-    fn advise_stopping(&self, probes: &[(NodeId, Presence)]) -> String {
+    fn format_stop_advice(&self, probes: &[(NodeId, VoterStatus)]) -> String {
         // A node has two voters while its replica is being replaced.
-        let has_replica = |node: NodeId| probes.contains(&(node, Presence::Open));
+        let has_replica = |node: NodeId| probes.contains(&(node, VoterStatus::Running));
         let nodes = probes.iter().map(|(node, _)| *node);
-        let nodes = nodes.filter(|node| *node != self.context.me && !has_replica(*node));
+        let nodes = nodes.filter(|node| *node != self.context.node_id && !has_replica(*node));
         let names: BTreeSet<String> = nodes.map(|node| self.node_name(node)).collect();
         let names = Vec::from_iter(names).join(",");
         format!(
@@ -224,23 +238,27 @@ impl Replicas {
     }
 
     /// Asks a node whether it runs this replica.
-    async fn probe(&self, node: NodeId, replica: ReplicaId) -> Presence {
-        let ask = Request {
+    async fn probe(&self, node: NodeId, replica: ReplicaId) -> VoterStatus {
+        let request = Request {
             request: Some(request::Request::Status(StatusRequest {})),
         };
-        let status = self.peers.call(node, Lane::Control, ANSWER_WITHIN, ask);
+        let status = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
         // A status may need the disk, so its absence alone does not show that the node is down.
-        let (status, responses) = tokio::join!(status, self.answers(node));
+        let (status, is_reachable) = tokio::join!(status, self.is_reachable(node));
         match status.map(|response| response.response) {
             Ok(Some(response::Response::Status(status))) => {
-                if status.replicas.iter().any(|open| open.replica == replica.0) {
-                    Presence::Open
+                if status
+                    .replicas
+                    .iter()
+                    .any(|running| running.replica == replica.0)
+                {
+                    VoterStatus::Running
                 } else {
-                    Presence::Missing
+                    VoterStatus::Missing
                 }
             }
-            _ if responses => Presence::Unknown,
-            _ => Presence::Silent,
+            _ if is_reachable => VoterStatus::Unknown,
+            _ => VoterStatus::Unreachable,
         }
     }
 
@@ -251,11 +269,11 @@ impl Replicas {
     }
 
     /// Whether the node answers a request now.
-    pub async fn answers(&self, node: NodeId) -> bool {
-        let ask = Request {
+    pub async fn is_reachable(&self, node: NodeId) -> bool {
+        let request = Request {
             request: Some(request::Request::Clock(ClockRequest {})),
         };
-        let response = self.peers.call(node, Lane::Control, ANSWER_WITHIN, ask);
+        let response = self.peers.call(node, Lane::Control, PROBE_TIMEOUT, request);
         response.await.is_ok()
     }
 }

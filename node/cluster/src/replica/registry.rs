@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use roost_base::config::Config;
 use roost_base::failure_detector::CLOCK_OFFSET_MAX_MS;
-use roost_base::limits::Pace;
+use roost_base::limits::ByteThrottle;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::{
     AttachRequest, AttachResponse, Detach, Grant, Heartbeats, HeartbeatsResponse, RaftRequest,
@@ -18,16 +18,17 @@ use roost_state::meta::MetaShard;
 use roost_state::shard::{Effects, Machine, UserShard};
 use tokio::sync::mpsc;
 
-use super::clock::{ShardClock, Vitals};
-use super::readiness::Fitness;
-use super::recovery::Recovery;
+use super::clock::{PeerHealth, ShardClock};
+use super::readiness::NodeFaults;
+use super::recovery::RecoveryFuture;
 use super::{
-    Bounds, Error, ExternalJob, JobQueues, OutboxSignals, Parts, Replica, Rules, RulesNow, Target,
+    BatchRules, DeliveryTarget, Error, ExternalJob, JobQueues, OutboxSignals, ProposerLimits,
+    Replica, ReplicaConfig, RulesProvider,
 };
 use crate::context::NodeContext;
 use crate::peer::{LinkId, Peers};
 use crate::raft::{
-    FoundError, GroupConfig, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing, heartbeat,
+    GroupConfig, InitError, RaftGroup, SNAPSHOTS_MAX, SnapshotLimits, Timing, heartbeat,
 };
 
 /// Maximum number of attachments and watches at a shard's leader. It is `session.sessions_max` if that is more, so that a cluster
@@ -36,7 +37,7 @@ const ATTACHMENTS_MAX: usize = 100_000;
 
 /// Chains remembered for each sender device and recipient. A client opens one when it starts, so an older chain is seldom
 /// continued. Beyond it the chain that was idle for longest is dropped, and its client gets `UNKNOWN_PRODUCER`.
-const CHAINS_MAX: u32 = 64;
+const PRODUCERS_MAX: u32 = 64;
 
 /// Devices of one user: far more than a person has. Each costs work for every message to the user. Beyond it, adding a device is
 /// rejected with `TOO_MANY_DEVICES`.
@@ -57,7 +58,7 @@ pub struct Replicas {
     /// The links to all nodes.
     pub peers: Arc<dyn Peers>,
     /// What is known of the clocks and disks of the other nodes.
-    pub vitals: Arc<Vitals>,
+    pub peer_health: Arc<PeerHealth>,
     /// Wakes the outbox pump.
     pub outbox: Arc<OutboxSignals>,
     external_jobs: (JobQueues, Mutex<Vec<mpsc::Receiver<ExternalJob>>>),
@@ -65,13 +66,13 @@ pub struct Replicas {
     /// The last seen state generation of each replica. A higher one means that a snapshot was installed.
     pub(super) generations: Mutex<BTreeMap<ReplicaId, u32>>,
     /// The recoveries of shards that are under way, and those whose failure no caller has heard yet.
-    pub(super) recoveries: Mutex<BTreeMap<ShardId, Recovery>>,
+    pub(super) recoveries: Mutex<BTreeMap<ShardId, RecoveryFuture>>,
     /// The shards whose gauges this node has set.
-    pub(super) measured: Mutex<BTreeSet<ShardId>>,
+    pub(super) reported_shards: Mutex<BTreeSet<ShardId>>,
     /// The time-outs and intervals of all groups.
     pub timing: Timing,
-    pub(super) pace: Arc<SnapshotLimits>,
-    pub(super) fitness: Fitness,
+    pub(super) snapshot_throttle: Arc<SnapshotLimits>,
+    pub(super) faults: NodeFaults,
 }
 
 impl Replicas {
@@ -79,26 +80,27 @@ impl Replicas {
     #[must_use]
     pub fn new(context: Arc<NodeContext>, peers: Arc<dyn Peers>) -> Self {
         let config = &context.config;
-        let pace = SnapshotLimits::new(config.raft.snapshot_bytes_per_second, SNAPSHOTS_MAX);
+        let snapshot_limits =
+            SnapshotLimits::new(config.raft.snapshot_bytes_per_second, SNAPSHOTS_MAX);
         let elections =
             Timing::for_elections(Duration::from_millis(config.raft.election_timeout_ms));
-        let (jobs, waiting) = JobQueues::new();
+        let (jobs, receivers) = JobQueues::new();
         Self {
             timing: Timing {
-                snapshot_life: config.storage.snapshot_life(),
+                snapshot_lifetime: config.storage.snapshot_ttl(),
                 ..elections
             },
-            pace: Arc::new(pace),
+            snapshot_throttle: Arc::new(snapshot_limits),
             context,
             peers,
-            vitals: Arc::default(),
+            peer_health: Arc::default(),
             outbox: Arc::default(),
-            external_jobs: (jobs, Mutex::new(waiting)),
+            external_jobs: (jobs, Mutex::new(receivers)),
             by_shard: RwLock::default(),
             generations: Mutex::default(),
             recoveries: Mutex::default(),
-            measured: Mutex::default(),
-            fitness: Fitness::default(),
+            reported_shards: Mutex::default(),
+            faults: NodeFaults::default(),
         }
     }
 
@@ -114,18 +116,18 @@ impl Replicas {
 
     /// The node's rate for snapshots and backups.
     #[must_use]
-    pub fn pace(&self) -> &Pace {
-        &self.pace.pace
+    pub fn snapshot_throttle(&self) -> &ByteThrottle {
+        &self.snapshot_throttle.rate_limiter
     }
 
     /// Sends the heartbeats of all shards that this node leads, together.
-    pub async fn heartbeat(&self) {
+    pub async fn send_heartbeats(&self) {
         heartbeat::send(self.groups(), &self.peers).await;
     }
 
     /// Handles the heartbeats of another node.
-    pub fn hear(&self, heartbeats: &Heartbeats) -> HeartbeatsResponse {
-        heartbeat::hear(self.groups(), heartbeats)
+    pub fn handle_heartbeats(&self, heartbeats: &Heartbeats) -> HeartbeatsResponse {
+        heartbeat::handle(self.groups(), heartbeats)
     }
 
     pub(super) fn groups(&self) -> impl Iterator<Item = Arc<RaftGroup>> + use<> {
@@ -145,7 +147,7 @@ impl Replicas {
     ) -> Result<Arc<Replica>, OpenError> {
         let (shard, id) = (ShardId(local.shard), ReplicaId(local.replica));
         let config = &self.context.config;
-        let performer = Arc::downgrade(self);
+        let weak = Arc::downgrade(self);
         let group = RaftGroup::open(GroupConfig {
             shard,
             replica: id,
@@ -155,10 +157,10 @@ impl Replicas {
             machine: self.machine(shard),
             timing: self.timing,
             log_cache_bytes_max: self.log_cache_bytes_max(),
-            pace: Arc::clone(&self.pace),
+            snapshot_limits: Arc::clone(&self.snapshot_throttle),
             effects: Arc::new(move |effects| {
-                if let Some(replicas) = performer.upgrade() {
-                    replicas.perform(shard, effects);
+                if let Some(replicas) = weak.upgrade() {
+                    replicas.apply_effects(shard, effects);
                 }
             }),
         })
@@ -166,26 +168,26 @@ impl Replicas {
         let group = Arc::new(group);
         let replica = Replica::start(
             id,
-            Parts {
+            ReplicaConfig {
                 shard,
                 group: Arc::clone(&group),
                 secret: self.context.placement().secret.clone(),
                 clock: Arc::new(self.shard_clock(&group)),
                 rules: self.rules(),
-                bounds: self.bounds(),
+                limits: self.proposer_limits(),
                 attachments_max: config.session.sessions_max.max(ATTACHMENTS_MAX),
                 outbox: Arc::clone(&self.outbox),
                 external_jobs: self.external_jobs.0.clone(),
                 disk_low: self.disk_low(),
-                vitals: Arc::clone(&self.vitals),
-                disk_hangs: self.fitness.disk_hangs.subscribe(),
+                peer_health: Arc::clone(&self.peer_health),
+                disk_stalled: self.faults.disk_stalled.subscribe(),
             },
         );
         self.by_shard.write().insert(shard, Arc::clone(&replica));
         if let Some(members) = members {
             match group.initialize(members).await {
                 // The group stopped at once, because of damage or another failure. The supervisor finds out which.
-                Ok(()) | Err(FoundError::Stopped) => {}
+                Ok(()) | Err(InitError::Stopped) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -245,7 +247,7 @@ impl Replicas {
     pub async fn attach(
         &self,
         request: AttachRequest,
-        target: Target,
+        target: DeliveryTarget,
     ) -> Result<AttachResponse, Error> {
         let replica = self.get(ShardId(request.shard)).ok_or(Error::NoReplica)?;
         replica.attach(request, target).await
@@ -267,9 +269,9 @@ impl Replicas {
     }
 
     /// Removes all attachments that came over a closed link.
-    pub fn link_closed(&self, link: LinkId) {
+    pub fn handle_link_closed(&self, link: LinkId) {
         for replica in self.by_shard.read().values() {
-            replica.delivery().link_closed(link);
+            replica.delivery().handle_link_closed(link);
         }
     }
 
@@ -277,7 +279,7 @@ impl Replicas {
     ///
     /// # Errors
     /// [`Error::NoReplica`]: this node has no replica with this id, or the replica has failed.
-    pub async fn raft(&self, request: RaftRequest) -> Result<RaftResponse, Error> {
+    pub async fn handle_raft(&self, request: RaftRequest) -> Result<RaftResponse, Error> {
         let replica = self
             .by_id(ReplicaId(request.replica))
             .ok_or(Error::NoReplica)?;
@@ -289,7 +291,7 @@ impl Replicas {
     ///
     /// # Errors
     /// [`Error::NoReplica`].
-    pub async fn elect(&self, id: ReplicaId) -> Result<(), Error> {
+    pub async fn start_election(&self, id: ReplicaId) -> Result<(), Error> {
         self.by_id(id)
             .ok_or(Error::NoReplica)?
             .group()
@@ -306,24 +308,24 @@ impl Replicas {
             .cloned()
     }
 
-    fn perform(&self, shard: ShardId, mut effects: Effects) {
+    fn apply_effects(&self, shard: ShardId, mut effects: Effects) {
         if let Some(cluster) = effects.cluster.take() {
-            let _ = self.context.learn(&cluster);
+            let _ = self.context.update_placement(&cluster);
         }
         // A replica that is still being opened has no attachments.
         if let Some(replica) = self.get(shard) {
-            replica.perform(effects);
+            replica.apply_effects(effects);
         }
     }
 
     /// The clock of a shard. Only the nodes that hold the shard's replicas now confirm its time, so a shard with a
     /// majority needs no other node.
     fn shard_clock(&self, group: &RaftGroup) -> ShardClock {
-        let vitals = Arc::clone(&self.vitals);
-        let lead = group.lead();
-        ShardClock::new(Arc::clone(&self.context.wall), move |wall_ms| {
+        let peer_health = Arc::clone(&self.peer_health);
+        let lead = group.leader_info();
+        ShardClock::new(Arc::clone(&self.context.wall_clock), move |wall_ms| {
             let nodes = lead.borrow().voting_nodes();
-            vitals.clock_confirmed(&nodes, wall_ms, CLOCK_OFFSET_MAX_MS)
+            peer_health.is_clock_confirmed(&nodes, wall_ms, CLOCK_OFFSET_MAX_MS)
         })
     }
 
@@ -340,19 +342,19 @@ impl Replicas {
         Arc::new(move || context.health.disk_low())
     }
 
-    fn rules(&self) -> RulesNow {
+    fn rules(&self) -> RulesProvider {
         let context = Arc::clone(&self.context);
-        Arc::new(move || Rules {
+        Arc::new(move || BatchRules {
             limits: limits(&context.settings()),
             level: context.placements.borrow().active_level,
         })
     }
 
     /// A proposal may take half of a client's request, so that the request can then be sent to another leader.
-    fn bounds(&self) -> Bounds {
-        Bounds {
+    fn proposer_limits(&self) -> ProposerLimits {
+        ProposerLimits {
             timeout: self.context.request_timeout / 2,
-            ..Bounds::default()
+            ..ProposerLimits::default()
         }
     }
 }
@@ -366,7 +368,7 @@ pub fn limits(config: &Config) -> Limits {
         queue_bytes_max: queue.bytes_max,
         dedup_window_ms: queue.dedup_window_ms,
         sender_ids_max: queue.sender_ids_max,
-        producers_max: CHAINS_MAX,
+        producers_max: PRODUCERS_MAX,
         devices_max: DEVICES_MAX,
         outbox_rows_max: OUTBOX_ROWS_MAX,
         receipt_bytes_max: RECEIPT_BYTES_MAX,
@@ -385,18 +387,18 @@ pub enum OpenError {
     Storage(#[from] roost_state::storage::Error),
     /// The group could not be initialized with its founding members.
     #[error(transparent)]
-    Founding(#[from] crate::raft::FoundError),
+    Bootstrap(#[from] crate::raft::InitError),
 }
 
 impl OpenError {
     /// The damage, if the replica is damaged. The replica must then be replaced; the node continues without it.
     #[must_use]
-    pub fn damage(&self) -> Option<String> {
+    pub fn corruption(&self) -> Option<String> {
         match self {
             Self::Storage(error @ roost_state::storage::Error::Corrupt { .. }) => {
                 Some(error.to_string())
             }
-            Self::Storage(_) | Self::Founding(_) => None,
+            Self::Storage(_) | Self::Bootstrap(_) => None,
         }
     }
 }

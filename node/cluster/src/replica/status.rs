@@ -9,30 +9,30 @@ use roost_base::types::ShardId;
 use roost_proto::peer::ReplicaStatus;
 use roost_proto::v1::Status;
 use roost_state::shard::read::Reader;
-use roost_state::shard::{Effects, UserFill};
+use roost_state::shard::{Effects, UserUsage};
 
 use super::clock::Time;
 use super::{Replica, Replicas};
 use crate::raft::{Role, State};
 
 /// What each replica reports about its shard.
-static OF_REPLICA: [&Gauge; 6] = [
+static REPLICA_GAUGES: [&Gauge; 6] = [
     &metrics::RAFT_ROLE,
     &metrics::RAFT_TERM,
     &metrics::RAFT_LAG,
-    &metrics::WAITING_APPENDS,
+    &metrics::PENDING_APPENDS,
     &metrics::LOG_BYTES,
     &metrics::PLACED_REPLICAS,
 ];
 /// What only the leader reports. Otherwise every queue would be counted once for each replica.
-static OF_LEADER: [&Gauge; 8] = [
+static LEADER_GAUGES: [&Gauge; 8] = [
     &metrics::TIME_AHEAD,
     &metrics::QUEUE_ENTRIES,
     &metrics::QUEUE_BYTES,
     &metrics::RECEIPT_BYTES,
     &metrics::OLDEST_ENTRY_AGE,
     &metrics::OUTBOX_ROWS,
-    &metrics::DAILY_TEXTS,
+    &metrics::DAILY_SMS,
     &metrics::OUTBOX_COPY_BYTES,
 ];
 
@@ -44,37 +44,38 @@ impl Replicas {
     }
 
     /// Brings the gauges of every shard up to date.
-    pub fn measure(&self) {
+    pub fn update_metrics(&self) {
         let all = self.all();
         metrics::SENDING_SNAPSHOTS
             .handle()
-            .set(self.pace.sending() as f64);
+            .set(self.snapshot_throttle.active_count() as f64);
         let receiving = all
             .iter()
-            .filter(|replica| replica.group().receiving().is_some());
+            .filter(|replica| replica.group().incoming_snapshot().is_some());
         metrics::RECEIVING_SNAPSHOTS
             .handle()
             .set(receiving.count() as f64);
-        self.forget_moved(all.iter().map(|replica| replica.shard()).collect());
+        self.reset_moved_gauges(all.iter().map(|replica| replica.shard()).collect());
         let placement = self.context.placement();
         for replica in all {
-            let state = replica.group().state().now();
-            let seen = self
+            let state = replica.group().state().current();
+            let previous = self
                 .generations
                 .lock()
                 .insert(replica.id(), state.generation);
-            let installed = seen.map_or(0, |seen| state.generation.saturating_sub(seen));
+            let installed =
+                previous.map_or(0, |previous| state.generation.saturating_sub(previous));
             metrics::SNAPSHOTS.handle().increment(u64::from(installed));
-            measure_group(&replica, &state, placement.replicas(replica.shard()).len());
-            measure_rows(&replica, state.role == Role::Leader);
+            update_group_gauges(&replica, &state, placement.replicas(replica.shard()).len());
+            update_leader_gauges(&replica, state.role == Role::Leader);
         }
     }
 
     /// Sets the gauges of shards to 0 whose replica has left this node. Otherwise they would show its last state for ever.
-    fn forget_moved(&self, measured: BTreeSet<ShardId>) {
-        let before = std::mem::replace(&mut *self.measured.lock(), measured.clone());
-        for shard in before.difference(&measured) {
-            for gauge in OF_REPLICA.iter().chain(&OF_LEADER) {
+    fn reset_moved_gauges(&self, current: BTreeSet<ShardId>) {
+        let before = std::mem::replace(&mut *self.reported_shards.lock(), current.clone());
+        for shard in before.difference(&current) {
+            for gauge in REPLICA_GAUGES.iter().chain(&LEADER_GAUGES) {
                 gauge.of(*shard).set(0.0);
             }
         }
@@ -82,30 +83,34 @@ impl Replicas {
 }
 
 /// Counts what the batch of a leader has done.
-pub(super) fn count(effects: &Effects) {
-    metrics::FORGOTTEN_RECEIPTS
+pub(super) fn record_effect_metrics(effects: &Effects) {
+    metrics::DROPPED_RECEIPTS
         .handle()
-        .increment(effects.forgotten_receipts);
+        .increment(effects.dropped_receipts);
     metrics::EVICTED_ENTRIES
         .handle()
         .increment(effects.evicted_entries);
     metrics::DROPPED_COPIES
         .handle()
         .increment(effects.dropped_copies);
-    for fill in &effects.senders {
-        metrics::SENDER_IDS.handle().record(fill.ids as f64);
-        metrics::SENDER_CHAINS.handle().record(fill.chains as f64);
+    for usage in &effects.senders {
+        metrics::SENDER_IDS
+            .handle()
+            .record(usage.dedup_entries as f64);
+        metrics::SENDER_PRODUCERS
+            .handle()
+            .record(usage.producers as f64);
         metrics::RECIPIENT_ENTRIES
             .handle()
-            .record(fill.queue_entries as f64);
+            .record(usage.queue_entries as f64);
         metrics::RECIPIENT_BYTES
             .handle()
-            .record(fill.queue_bytes as f64);
+            .record(usage.queue_bytes as f64);
     }
-    for fill in &effects.users {
-        match *fill {
-            UserFill::ReadMarks(marks) => metrics::READ_MARKS.handle().record(marks as f64),
-            UserFill::Devices(devices) => metrics::DEVICES.handle().record(devices as f64),
+    for usage in &effects.users {
+        match *usage {
+            UserUsage::ReadMarks(marks) => metrics::READ_MARKS.handle().record(marks as f64),
+            UserUsage::Devices(devices) => metrics::DEVICES.handle().record(devices as f64),
         }
     }
     for (_, receipt) in &effects.receipts {
@@ -120,9 +125,9 @@ pub(super) fn count(effects: &Effects) {
     }
 }
 
-fn measure_group(replica: &Replica, state: &State, placed: usize) {
+fn update_group_gauges(replica: &Replica, state: &State, placed_replicas: usize) {
     let (shard, group) = (replica.shard(), replica.group());
-    let role = shown_role(replica, state);
+    let role = reported_role(replica, state);
     // While the lag is unknown, report the entries in the replica's own log that are not applied yet. The node is not ready
     // until the lag is known.
     let lag = group.lag_entries().unwrap_or_else(|| {
@@ -134,20 +139,20 @@ fn measure_group(replica: &Replica, state: &State, placed: usize) {
         role_code(role),
         state.term as f64,
         lag as f64,
-        group.waiting_appends() as f64,
+        group.pending_appends() as f64,
         group.log_bytes() as f64,
-        placed as f64,
+        placed_replicas as f64,
     ];
-    for (gauge, value) in OF_REPLICA.iter().zip(values) {
+    for (gauge, value) in REPLICA_GAUGES.iter().zip(values) {
         gauge.of(shard).set(value);
     }
 }
 
-fn measure_rows(replica: &Replica, leads: bool) {
+fn update_leader_gauges(replica: &Replica, is_leader: bool) {
     let shard = replica.shard();
     let view = replica.view();
     let reader = super::reader(&view);
-    let (applied, time, heads) = if leads {
+    let (applied, time, heads) = if is_leader {
         (
             reader.applied().unwrap_or_default(),
             replica.time(),
@@ -163,27 +168,27 @@ fn measure_rows(replica: &Replica, leads: bool) {
         applied.queued_entries as f64,
         applied.queued_bytes as f64,
         applied.receipt_bytes as f64,
-        oldest_ms(&reader, time) as f64 / 1_000.0,
+        oldest_entry_age_ms(&reader, time) as f64 / 1_000.0,
         rows as f64,
         applied.sms_count as f64,
         copy_bytes as f64,
     ];
-    for (gauge, value) in OF_LEADER.iter().zip(values) {
+    for (gauge, value) in LEADER_GAUGES.iter().zip(values) {
         gauge.of(shard).set(value);
     }
 }
 
 /// Age of the oldest entry, in shard time, because entries are dated in shard time when they are accepted.
-fn oldest_ms(reader: &Reader<'_>, time: Time) -> u64 {
+fn oldest_entry_age_ms(reader: &Reader<'_>, time: Time) -> u64 {
     let oldest = reader.oldest_accepted_ms().ok().flatten();
     oldest.map_or(0, |oldest| time.shard_ms.saturating_sub(oldest))
 }
 
 fn status(replica: &Replica) -> ReplicaStatus {
-    let state = replica.group().state().now();
-    let role = shown_role(replica, &state);
-    let leads = role == Role::Leader;
-    let time = if leads {
+    let state = replica.group().state().current();
+    let role = reported_role(replica, &state);
+    let is_leader = role == Role::Leader;
+    let time = if is_leader {
         replica.time()
     } else {
         Time::default()
@@ -200,15 +205,18 @@ fn status(replica: &Replica) -> ReplicaStatus {
         last_log: state.last_log.unwrap_or_default(),
         queued_entries: applied.queued_entries,
         queued_bytes: applied.queued_bytes,
-        oldest_ms: oldest_ms(&reader, time),
+        oldest_ms: oldest_entry_age_ms(&reader, time),
         time_ahead_ms: time.ahead_ms,
-        leader: leads,
-        snapshot_bytes: replica.group().receiving().map(|receiving| receiving.bytes),
+        leader: is_leader,
+        snapshot_bytes: replica
+            .group()
+            .incoming_snapshot()
+            .map(|receiving| receiving.bytes),
     }
 }
 
 /// A leader that hears no majority serves no user, and is shown as a candidate.
-fn shown_role(replica: &Replica, state: &State) -> Role {
+fn reported_role(replica: &Replica, state: &State) -> Role {
     match state.role {
         Role::Leader if replica.group().silence() > QUORUM_SILENCE_MAX => Role::Candidate,
         role => role,
@@ -248,13 +256,13 @@ mod tests {
     use roost_base::types::ReplicaId;
     use roost_proto::storage::{LocalReplica, ReplicaState};
 
-    use crate::testing::{SHARD, Script, node, replicas};
+    use crate::testing::{MockPeers, SHARD, node, replicas};
 
     /// Regression: a node went on reporting the last role of a replica that had moved away. So the shard seemed to have more
     /// replicas than others for as long as the process ran, and a leader that it no longer had.
     #[tokio::test]
-    async fn a_replica_that_has_left_the_node_is_not_counted_there() {
-        let replicas = replicas(&Arc::new(Script::new(|_, _| None)));
+    async fn resets_gauges_of_removed_replica() {
+        let replicas = replicas(&Arc::new(MockPeers::new(|_, _| None)));
         let local = LocalReplica {
             shard: SHARD.0,
             replica: 1,
@@ -264,13 +272,13 @@ mod tests {
         let members = BTreeMap::from([(ReplicaId(1), node(1))]);
         replicas.open(&local, Some(members)).await.unwrap();
         let recorder = PrometheusBuilder::new().build_recorder();
-        let measure = || {
-            with_local_recorder(&recorder, || replicas.measure());
+        let render = || {
+            with_local_recorder(&recorder, || replicas.update_metrics());
             recorder.handle().render()
         };
-        let gone = "roost_raft_role{shard=\"0\"} 0\n";
-        assert!(!measure().contains(gone));
+        let reset_line = "roost_raft_role{shard=\"0\"} 0\n";
+        assert!(!render().contains(reset_line));
         replicas.close(SHARD).await;
-        assert!(measure().contains(gone));
+        assert!(render().contains(reset_line));
     }
 }

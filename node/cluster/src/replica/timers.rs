@@ -8,40 +8,40 @@ use roost_proto::storage::{Job, JobId, RunJob, command};
 use roost_state::shard::is_external;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::maintenance::more;
+use super::maintenance::has_more;
 use super::{Error, ExternalJob, Replica, reader};
 
 /// Time between two looks at the timetable. A new external job does not wait for it.
-const TICK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A worker that has not finished a job within this time gets it again. A text message may then be sent twice.
-const WORK_MAX: Duration = Duration::from_secs(60);
+const JOB_TIMEOUT: Duration = Duration::from_secs(60);
 /// Jobs that are read at a time.
 const PAGE_JOBS: usize = 256;
 /// Pages in one round.
 const ROUNDS_MAX: usize = 64;
 
 /// When each job was handed to the worker, by due time and number. Only jobs of the last [`WORK_MAX`].
-type Handed = BTreeMap<(u64, u64), Instant>;
+type Dispatched = BTreeMap<(u64, u64), Instant>;
 
 /// Runs until the replica stops.
 pub(super) async fn run(replica: &Replica) {
-    let mut tick = tokio::time::interval(TICK);
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut handed, mut after) = (Handed::new(), None);
+    let (mut dispatched, mut after) = (Dispatched::new(), None);
     loop {
         tokio::select! {
             _ = tick.tick() => {}
-            () = replica.has_external_job.notified() => {}
+            () = replica.job_added.notified() => {}
         }
-        handed.retain(|_, at| at.elapsed() < WORK_MAX);
-        if !replica.serves() {
+        dispatched.retain(|_, at| at.elapsed() < JOB_TIMEOUT);
+        if !replica.is_serving() {
             continue;
         }
-        let done = async {
-            replica.sleepers.wake(replica).await?;
-            work(replica, &mut handed, &mut after).await
+        let round = async {
+            replica.push_scanner.schedule_pushes(replica).await?;
+            run_due_jobs(replica, &mut dispatched, &mut after).await
         };
-        if let Err(error) = done.await {
+        if let Err(error) = round.await {
             // The jobs are still there for the next round, or for the next leader.
             tracing::debug!(shard = %replica.shard(), %error, "work on the timetable interrupted");
         }
@@ -50,57 +50,57 @@ pub(super) async fn run(replica: &Replica) {
 
 /// Looks at due jobs after `after`. While a service is down, its jobs are many. Then the next round continues behind them, so that the
 /// others have their turn.
-async fn work(
+async fn run_due_jobs(
     replica: &Replica,
-    handed: &mut Handed,
+    dispatched: &mut Dispatched,
     after: &mut Option<JobId>,
 ) -> Result<(), Error> {
     let now_ms = replica.clock.now_ms();
     for _ in 0..ROUNDS_MAX {
         let view = replica.view();
         let reader = reader(&view);
-        let failed = |error| replica.read_failed(error);
+        let on_error = |error| replica.handle_read_error(error);
         let due = reader.due_jobs(now_ms, *after, PAGE_JOBS);
-        let due = due.map_err(failed)?;
+        let due = due.map_err(on_error)?;
         *after = due.last().map(|(last, _)| *last);
         if due.is_empty() {
             return Ok(());
         }
         let mut jobs = Vec::new();
         for (id, job) in due {
-            let queue = replica.external_jobs.of(&job);
-            if handed.contains_key(&(id.due_ms, id.number))
+            let queue = replica.external_jobs.queue_for(&job);
+            if dispatched.contains_key(&(id.due_ms, id.number))
                 || queue.is_some_and(|queue| queue.capacity() == 0)
             {
                 continue;
             }
             let user = |name: &str| reader.user(name);
-            if is_external(id, &job, now_ms, user).map_err(failed)? {
-                hand(replica, handed, id, job)
+            if is_external(id, &job, now_ms, user).map_err(on_error)? {
+                dispatch(replica, dispatched, id, job)
             } else {
                 jobs.push(id)
             }
         }
         if !jobs.is_empty() {
-            let step = command::Command::RunJob(RunJob { jobs });
-            while more(&replica.propose(step.clone()).await?) {}
+            let command = command::Command::RunJob(RunJob { jobs });
+            while has_more(&replica.propose(command.clone()).await?) {}
         }
     }
     Ok(())
 }
 
 /// Hands a job to its worker. If too many jobs wait for the worker, this one is tried again in the next round.
-fn hand(replica: &Replica, handed: &mut Handed, id: JobId, job: Job) {
-    let Some(queue) = replica.external_jobs.of(&job) else {
+fn dispatch(replica: &Replica, dispatched: &mut Dispatched, id: JobId, job: Job) {
+    let Some(queue) = replica.external_jobs.queue_for(&job) else {
         return;
     };
-    let place = (id.due_ms, id.number);
+    let key = (id.due_ms, id.number);
     let external = ExternalJob {
         shard: replica.shard(),
         id,
         job,
     };
     if queue.try_send(external).is_ok() {
-        handed.insert(place, Instant::now());
+        dispatched.insert(key, Instant::now());
     }
 }

@@ -12,12 +12,12 @@ use std::path::Path;
 use super::{Error, OpenError, crash_points, file_error, lock};
 
 /// The text of this file is for the operator.
-const MARK_NAME: &str = "DAMAGED";
+const MARKER_NAME: &str = "DAMAGED";
 
 /// Writes the mark that makes the store reject to open from now on. Errors are only logged: without the mark the damage
 /// is found again.
-pub fn condemn(dir: &Path, reason: &str) {
-    let written = File::create(dir.join(MARK_NAME)).and_then(|mut file| {
+pub fn mark_corrupt(dir: &Path, reason: &str) {
+    let written = File::create(dir.join(MARKER_NAME)).and_then(|mut file| {
         writeln!(file, "{reason}")?;
         file.sync_all()?;
         File::open(dir)?.sync_all()
@@ -29,14 +29,14 @@ pub fn condemn(dir: &Path, reason: &str) {
 
 /// Rejects a store that is marked as damaged.
 pub(super) fn check(dir: &Path) -> Result<(), OpenError> {
-    let mark = dir.join(MARK_NAME);
-    match fs::read(&mark) {
+    let marker = dir.join(MARKER_NAME);
+    match fs::read(&marker) {
         Ok(reason) => Err(OpenError::Store(Error::Corrupt {
             what: "store",
             detail: String::from_utf8_lossy(&reason).trim().to_owned(),
         })),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(file_error("reading", &mark)(error)),
+        Err(error) => Err(file_error("reading", &marker)(error)),
     }
 }
 
@@ -64,22 +64,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condemned_store_is_rejected_until_it_is_set_aside() {
+    fn corrupt_store_fails_to_open_until_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let (store, aside) = (dir.path().join("store"), dir.path().join("aside"));
         drop(RocksStore::open(&store, &Options::default()).unwrap());
-        condemn(&store, "met by a compaction");
+        mark_corrupt(&store, "met by a compaction");
         for _ in 0..2 {
             let rejected = RocksStore::open(&store, &Options::default()).err().unwrap();
-            assert!(rejected.damage().unwrap().contains("met by a compaction"));
+            assert!(
+                rejected
+                    .corruption()
+                    .unwrap()
+                    .contains("met by a compaction")
+            );
         }
         set_aside(&store, &aside).unwrap();
         drop(RocksStore::open(&store, &Options::default()).unwrap());
-        assert!(aside.join(MARK_NAME).exists());
+        assert!(aside.join(MARKER_NAME).exists());
     }
 
     #[test]
-    fn a_store_in_use_is_not_set_aside() {
+    fn store_in_use_is_not_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let (path, aside) = (dir.path().join("store"), dir.path().join("aside"));
         let _store = RocksStore::open(&path, &Options::default()).unwrap();

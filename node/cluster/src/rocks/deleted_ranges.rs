@@ -21,119 +21,119 @@ use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Column, Error, Op, Rows, keys, value};
 
 /// Above this number each note is merged with its neighbour, and reclaiming also covers the keys between them.
-pub(super) const NOTES_MAX: usize = 32_768;
+pub(super) const RANGES_MAX: usize = 32_768;
 
 /// See the module.
 #[derive(Default)]
-pub(super) struct Deleted {
-    notes: Mutex<Notes>,
+pub(super) struct DeletedRanges {
+    ranges: Mutex<RangeSet>,
     /// Held shared from the note of a deletion until its write. Held exclusively where no deletion may be in progress.
     writes: RwLock<()>,
 }
 
 #[derive(Default)]
-struct Notes {
+struct RangeSet {
     /// By column and start of the range in their row.
-    made: BTreeMap<(Column, Bytes), Note>,
+    pending: BTreeMap<(Column, Bytes), DeletedRange>,
     /// Row ends of the notes that are being reclaimed. A new row under the same key must not have a lower end.
-    taken: BTreeMap<(Column, Bytes), Bytes>,
+    purging: BTreeMap<(Column, Bytes), Bytes>,
 }
 
 #[derive(Clone, Debug)]
-struct Note {
+struct DeletedRange {
     /// The deleted keys.
     range: Range<Bytes>,
     /// The end of the range in its row.
     row_end: Bytes,
     /// The number of the next frozen view at the last deletion: views with lower numbers need the deleted rows.
-    views: u64,
+    next_view: u64,
 }
 
 /// A range to compact.
 #[derive(Clone, Debug)]
-pub(super) struct Taken {
+pub(super) struct PurgeRange {
     column: Column,
     start: Bytes,
-    note: Note,
+    deleted: DeletedRange,
 }
 
-impl Taken {
-    pub(super) fn place(&self) -> (Column, Range<Bytes>) {
-        (self.column, self.note.range.clone())
+impl PurgeRange {
+    pub(super) fn column_range(&self) -> (Column, Range<Bytes>) {
+        (self.column, self.deleted.range.clone())
     }
 
     /// Whether the range begins with the row of a user whose account was erased.
-    pub(super) fn is_of_erased_user(&self) -> bool {
+    pub(super) fn is_erased_user(&self) -> bool {
         self.column == Column::State && keys::is_user(&self.start)
     }
 }
 
-impl Deleted {
+impl DeletedRanges {
     /// Reads the notes that an earlier process left.
     pub(super) fn load(&self, rows: Rows<'_>) -> Result<(), Error> {
-        let mut notes = self.notes.lock();
+        let mut state = self.ranges.lock();
         for row in rows {
             let (key, value) = row?;
-            let Key::Deleted(column, start) = Key::decode(Column::Node, &key)? else {
+            let Key::DeletedRange(column, start) = Key::decode(Column::Node, &key)? else {
                 continue;
             };
-            let end = value::open("note of a deletion", &key, value)?;
+            let end = value::decode_raw("note of a deletion", &key, value)?;
             let start = Bytes::copy_from_slice(start);
-            let note = Note {
+            let tracked = DeletedRange {
                 range: start.clone()..end.clone(),
                 row_end: end,
-                views: 0,
+                next_view: 0,
             };
-            notes.made.insert((column, start), note);
+            state.pending.insert((column, start), tracked);
         }
         Ok(())
     }
 
     /// Notes a batch's deletions, and adds the notes' rows to it. Hold the returned guard until the batch is written.
-    pub(super) fn note(
+    pub(super) fn record(
         &self,
         batch: &mut Batch,
         next_view: u64,
     ) -> Option<RwLockReadGuard<'_, ()>> {
-        let deletes = |op: &Op| !matches!(op, Op::Put(..));
-        if !batch.0.iter().any(deletes) {
+        let is_delete = |op: &Op| !matches!(op, Op::Put(..));
+        if !batch.0.iter().any(is_delete) {
             return None;
         }
         let writes = self.writes.read();
-        let mut notes = self.notes.lock();
+        let mut state = self.ranges.lock();
         let mut rows = Batch::default();
         for op in &batch.0 {
             match op {
                 Op::Delete(Column::State, key) => {
                     if let Some(series) = keys::series_of(key) {
-                        notes.row_deleted(series, key, next_view, &mut rows);
-                    } else if let Some(row) = keys::naming_row(key) {
-                        notes.range_deleted(Column::State, &row, next_view, &mut rows);
+                        state.add_row(series, key, next_view, &mut rows);
+                    } else if let Some(row) = keys::user_data_row(key) {
+                        state.add_range(Column::State, &row, next_view, &mut rows);
                     }
                 }
                 Op::DeleteRange(column @ (Column::Log | Column::State), range)
                     if range.start < range.end =>
                 {
-                    notes.range_deleted(*column, range, next_view, &mut rows);
+                    state.add_range(*column, range, next_view, &mut rows);
                     if *column == Column::State && keys::is_user(&range.start) {
-                        for timed in keys::timed_rows_of_home(&range.start) {
-                            notes.range_deleted(Column::State, &timed, next_view, &mut rows);
+                        for timed in keys::time_ordered_rows(&range.start) {
+                            state.add_range(Column::State, &timed, next_view, &mut rows);
                         }
                     }
                 }
                 _ => {}
             }
         }
-        if notes.made.len() > NOTES_MAX {
-            notes.merge_neighbours(&mut rows);
+        if state.pending.len() > RANGES_MAX {
+            state.merge_neighbors(&mut rows);
         }
         batch.0.extend(rows.0);
         Some(writes)
     }
 
     /// Number of notes, without those that are being reclaimed.
-    pub(super) fn notes(&self) -> usize {
-        self.notes.lock().made.len()
+    pub(super) fn ranges(&self) -> usize {
+        self.ranges.lock().pending.len()
     }
 
     /// While the returned guard is held, no deletion is between its note and its write.
@@ -143,145 +143,149 @@ impl Deleted {
 
     /// Takes the notes whose deleted rows no view from `oldest_view` on needs. Also returns the number of notes that
     /// remain.
-    pub(super) fn take(&self, oldest_view: u64) -> (Vec<Taken>, usize) {
+    pub(super) fn begin_purge(&self, oldest_view: u64) -> (Vec<PurgeRange>, usize) {
         let _pause = self.pause();
-        let mut notes = self.notes.lock();
-        let (free, pinned): (BTreeMap<_, _>, _) = mem::take(&mut notes.made)
+        let mut state = self.ranges.lock();
+        let (purgeable, pinned): (BTreeMap<_, _>, _) = mem::take(&mut state.pending)
             .into_iter()
-            .partition(|(_, note)| note.views <= oldest_view);
-        notes.made = pinned;
-        let waiting = notes.made.len();
-        let ends = free.iter();
-        notes.taken = ends
-            .map(|(key, note)| (key.clone(), note.row_end.clone()))
+            .partition(|(_, tracked)| tracked.next_view <= oldest_view);
+        state.pending = pinned;
+        let remaining = state.pending.len();
+        let ends = purgeable.iter();
+        state.purging = ends
+            .map(|(key, tracked)| (key.clone(), tracked.row_end.clone()))
             .collect();
-        let taken = free.into_iter().map(|((column, start), note)| Taken {
-            column,
-            start,
-            note,
-        });
-        (taken.collect(), waiting)
+        let purging = purgeable
+            .into_iter()
+            .map(|((column, start), tracked)| PurgeRange {
+                column,
+                start,
+                deleted: tracked,
+            });
+        (purging.collect(), remaining)
     }
 
     /// Ends what [`Deleted::take`] began: deletes the rows of the reclaimed notes, unless more has been deleted there.
-    pub(super) fn settle<E>(
+    pub(super) fn finish_purge<E>(
         &self,
-        taken: &[Taken],
+        purging: &[PurgeRange],
         write: impl FnOnce(Batch) -> Result<(), E>,
     ) -> Result<(), E> {
         let _pause = self.pause();
-        let mut notes = self.notes.lock();
-        notes.taken.clear();
+        let mut state = self.ranges.lock();
+        state.purging.clear();
         let mut batch = Batch::default();
-        for taken in taken {
-            let again = notes.made.get(&(taken.column, taken.start.clone()));
-            if again.is_none() {
-                batch.delete(Column::Node, row_key(taken.column, &taken.start));
+        for purging in purging {
+            let newer = state.pending.get(&(purging.column, purging.start.clone()));
+            if newer.is_none() {
+                batch.delete(Column::Node, row_key(purging.column, &purging.start));
             }
         }
         write(batch)
     }
 
     /// Ends a reclaiming that failed: the taken notes are added again. Their rows still exist.
-    pub(super) fn put_back(&self, taken: Vec<Taken>) {
-        let mut notes = self.notes.lock();
-        notes.taken.clear();
-        for taken in taken {
-            let key = (taken.column, taken.start);
-            let note = match notes.made.remove(&key) {
-                Some(newer) => merged(taken.note, newer),
-                None => taken.note,
+    pub(super) fn abort_purge(&self, purging: Vec<PurgeRange>) {
+        let mut state = self.ranges.lock();
+        state.purging.clear();
+        for purging in purging {
+            let key = (purging.column, purging.start);
+            let tracked = match state.pending.remove(&key) {
+                Some(newer) => merge(purging.deleted, newer),
+                None => purging.deleted,
             };
-            notes.made.insert(key, note);
+            state.pending.insert(key, tracked);
         }
     }
 }
 
-impl Notes {
-    fn row_deleted(&mut self, series: Range<Bytes>, key: &Bytes, views: u64, rows: &mut Batch) {
-        let place = (Column::State, series.start);
-        if let Some(note) = self.made.get_mut(&place) {
-            if *key < note.range.start {
-                note.range.start = key.clone();
+impl RangeSet {
+    fn add_row(&mut self, series: Range<Bytes>, key: &Bytes, next_view: u64, rows: &mut Batch) {
+        let position = (Column::State, series.start);
+        if let Some(tracked) = self.pending.get_mut(&position) {
+            if *key < tracked.range.start {
+                tracked.range.start = key.clone();
             }
-            note.views = views;
-            let end = behind(key);
-            if end > note.range.end {
-                note.range.end = end;
+            tracked.next_view = next_view;
+            let end = successor(key);
+            if end > tracked.range.end {
+                tracked.range.end = end;
             }
             return;
         }
-        let note = Note {
-            range: key.clone()..behind(key),
+        let tracked = DeletedRange {
+            range: key.clone()..successor(key),
             row_end: series.end,
-            views,
+            next_view,
         };
-        self.insert(place, note, rows);
+        self.insert(position, tracked, rows);
     }
 
     /// Adjacent ranges, as from purging a log, share one note.
-    fn range_deleted(
+    fn add_range(
         &mut self,
         column: Column,
         range: &Range<Bytes>,
-        views: u64,
+        next_view: u64,
         rows: &mut Batch,
     ) {
-        let place = (column, range.start.clone());
-        let before = self.made.range(..=&place).next_back();
-        let joined = before
-            .filter(|((of, _), note)| *of == column && note.range.end >= range.start)
-            .map(|(place, note)| (place.clone(), note.clone()));
-        let new = Note {
+        let position = (column, range.start.clone());
+        let before = self.pending.range(..=&position).next_back();
+        let adjacent = before
+            .filter(|((other_column, _), tracked)| {
+                *other_column == column && tracked.range.end >= range.start
+            })
+            .map(|(position, tracked)| (position.clone(), tracked.clone()));
+        let new = DeletedRange {
             range: range.clone(),
             row_end: range.end.clone(),
-            views,
+            next_view,
         };
-        match joined {
-            Some((place, note)) => self.insert(place, merged(note, new), rows),
-            None => self.insert(place, new, rows),
+        match adjacent {
+            Some((position, tracked)) => self.insert(position, merge(tracked, new), rows),
+            None => self.insert(position, new, rows),
         }
     }
 
-    fn insert(&mut self, place: (Column, Bytes), mut note: Note, rows: &mut Batch) {
-        if let Some(end) = self.taken.get(&place) {
-            note.row_end = note.row_end.max(end.clone());
+    fn insert(&mut self, position: (Column, Bytes), mut tracked: DeletedRange, rows: &mut Batch) {
+        if let Some(end) = self.purging.get(&position) {
+            tracked.row_end = tracked.row_end.max(end.clone());
         }
-        let key = row_key(place.0, &place.1);
-        let value = value::seal(&key, &note.row_end);
+        let key = row_key(position.0, &position.1);
+        let value = value::encode_raw(&key, &tracked.row_end);
         rows.put(Column::Node, key, value);
-        self.made.insert(place, note);
+        self.pending.insert(position, tracked);
     }
 
-    fn merge_neighbours(&mut self, rows: &mut Batch) {
-        let mut notes = mem::take(&mut self.made).into_iter().peekable();
-        while let Some((place, note)) = notes.next() {
-            match notes.next_if(|((column, _), _)| *column == place.0) {
+    fn merge_neighbors(&mut self, rows: &mut Batch) {
+        let mut ranges = mem::take(&mut self.pending).into_iter().peekable();
+        while let Some((position, tracked)) = ranges.next() {
+            match ranges.next_if(|((column, _), _)| *column == position.0) {
                 Some(((column, start), other)) => {
                     rows.delete(Column::Node, row_key(column, &start));
-                    self.insert(place, merged(note, other), rows);
+                    self.insert(position, merge(tracked, other), rows);
                 }
                 None => {
-                    self.made.insert(place, note);
+                    self.pending.insert(position, tracked);
                 }
             }
         }
     }
 }
 
-fn merged(one: Note, other: Note) -> Note {
-    Note {
+fn merge(one: DeletedRange, other: DeletedRange) -> DeletedRange {
+    DeletedRange {
         range: one.range.start.min(other.range.start)..one.range.end.max(other.range.end),
         row_end: one.row_end.max(other.row_end),
-        views: one.views.max(other.views),
+        next_view: one.next_view.max(other.next_view),
     }
 }
 
 fn row_key(column: Column, start: &[u8]) -> Bytes {
-    Key::Deleted(column, start).encode()
+    Key::DeletedRange(column, start).encode()
 }
 
-fn behind(key: &[u8]) -> Bytes {
+fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
@@ -305,79 +309,86 @@ mod tests {
         Key::Entry(HOME, &format!("{user:06}"), 7).encode()
     }
 
-    fn covers(deleted: &Deleted, key: &Bytes) -> bool {
-        let notes = deleted.notes.lock();
-        let mut notes = notes.made.values();
-        notes.any(|note| note.range.contains(key))
+    fn covers(deleted: &DeletedRanges, key: &Bytes) -> bool {
+        let state = deleted.ranges.lock();
+        let mut state = state.pending.values();
+        state.any(|tracked| tracked.range.contains(key))
     }
 
     /// Goal: the number of notes stays within its bound, and no deletion is forgotten, neither in memory nor after a
     /// restart. Method: delete entries of more users than there may be notes, and check every hundredth. A second
     /// instance reads the rows from a store.
     #[test]
-    fn beyond_the_bound_notes_are_merged_and_cover_the_same() {
-        let (deleted, store) = (Deleted::default(), MemoryStore::new());
-        let users = NOTES_MAX + NOTES_MAX / 2;
+    fn merges_ranges_at_limit_without_losing_coverage() {
+        let (deleted, store) = (DeletedRanges::default(), MemoryStore::new());
+        let users = RANGES_MAX + RANGES_MAX / 2;
         for user in 0..users {
             let mut batch = Batch::default();
             batch.delete(Column::State, entry(user));
-            drop(deleted.note(&mut batch, 0).unwrap());
+            drop(deleted.record(&mut batch, 0).unwrap());
             store.write(batch).unwrap();
-            assert!(deleted.notes.lock().made.len() <= NOTES_MAX);
+            assert!(deleted.ranges.lock().pending.len() <= RANGES_MAX);
         }
-        let again = Deleted::default();
-        let rows = || store.scan(Column::Node, keys::deletions());
-        again.load(rows()).unwrap();
-        assert_eq!(rows().count(), deleted.notes.lock().made.len());
+        let reloaded = DeletedRanges::default();
+        let rows = || store.scan(Column::Node, keys::deleted_ranges());
+        reloaded.load(rows()).unwrap();
+        assert_eq!(rows().count(), deleted.ranges.lock().pending.len());
         for user in (0..users).step_by(100) {
             assert!(covers(&deleted, &entry(user)), "user {user}");
-            assert!(covers(&again, &entry(user)), "user {user} after a restart");
+            assert!(
+                covers(&reloaded, &entry(user)),
+                "user {user} after a restart"
+            );
         }
-        let (taken, waiting) = deleted.take(0);
-        assert_eq!((taken.len(), waiting), (rows().count(), 0));
-        deleted.settle(&taken, |batch| store.write(batch)).unwrap();
+        let (purging, remaining) = deleted.begin_purge(0);
+        assert_eq!((purging.len(), remaining), (rows().count(), 0));
+        deleted
+            .finish_purge(&purging, |batch| store.write(batch))
+            .unwrap();
         assert_eq!(rows().count(), 0);
     }
 
     /// Goal: a deletion during a reclaiming keeps its note, and the work of a reclaiming that does not finish is not
     /// forgotten. Method: take a note that covers several queues, delete from one of them again, restart.
     #[test]
-    fn a_deletion_during_a_removal_keeps_its_note() {
-        let (deleted, store) = (Deleted::default(), MemoryStore::new());
-        let note = |batch: &mut Batch| drop(deleted.note(batch, 0));
+    fn deletion_during_purge_stays_tracked() {
+        let (deleted, store) = (DeletedRanges::default(), MemoryStore::new());
+        let record = |batch: &mut Batch| drop(deleted.record(batch, 0));
         let mut batch = Batch::default();
         batch.delete_range(Column::State, entry(1)..entry(5));
-        note(&mut batch);
+        record(&mut batch);
         store.write(batch).unwrap();
-        let (taken, _) = deleted.take(0);
+        let (purging, _) = deleted.begin_purge(0);
         let mut batch = Batch::default();
         batch.delete_range(Column::State, entry(1)..entry(2));
-        note(&mut batch);
+        record(&mut batch);
         store.write(batch).unwrap();
-        let again = Deleted::default();
-        again
-            .load(store.scan(Column::Node, keys::deletions()))
+        let reloaded = DeletedRanges::default();
+        reloaded
+            .load(store.scan(Column::Node, keys::deleted_ranges()))
             .unwrap();
-        assert!(covers(&again, &entry(4)));
-        deleted.settle(&taken, |batch| store.write(batch)).unwrap();
+        assert!(covers(&reloaded, &entry(4)));
+        deleted
+            .finish_purge(&purging, |batch| store.write(batch))
+            .unwrap();
         assert!(covers(&deleted, &entry(1)) && !covers(&deleted, &entry(4)));
-        let rows = store.scan(Column::Node, keys::deletions());
+        let rows = store.scan(Column::Node, keys::deleted_ranges());
         assert_eq!(rows.count(), 1);
     }
 
     #[test]
-    fn a_log_that_is_purged_step_by_step_has_one_note() {
-        let deleted = Deleted::default();
+    fn incremental_log_purge_uses_single_range() {
+        let deleted = DeletedRanges::default();
         for step in 0..100 {
             let mut batch = Batch::default();
             let range = keys::log_entries(HOME.replica, step * 10..step * 10 + 10);
             batch.delete_range(Column::Log, range);
-            drop(deleted.note(&mut batch, step));
+            drop(deleted.record(&mut batch, step));
         }
-        let (none, waiting) = deleted.take(98);
-        assert_eq!((none.len(), waiting), (0, 1));
-        let (taken, _) = deleted.take(99);
+        let (purgeable, remaining) = deleted.begin_purge(98);
+        assert_eq!((purgeable.len(), remaining), (0, 1));
+        let (purging, _) = deleted.begin_purge(99);
         let log = keys::log_entries(HOME.replica, 0..1000);
-        assert_eq!(taken[0].place(), (Column::Log, log));
+        assert_eq!(purging[0].column_range(), (Column::Log, log));
     }
 }

@@ -9,8 +9,8 @@ use rustix::fs::{Advice, fadvise, statvfs};
 use super::{Error, OpenError, file_error};
 
 /// Exists after a failed write or sync. The text of this file is for the operator.
-const FAILURE_NAME: &str = "SYNC_FAILED";
-const TEST_NAME: &str = "DEVICE_TEST";
+const FAILURE_MARKER_NAME: &str = "SYNC_FAILED";
+const TEST_FILE_NAME: &str = "DEVICE_TEST";
 const TEST_BYTES: usize = 1 << 20;
 
 /// Room on a device.
@@ -57,11 +57,11 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace, Error> {
 
 /// Writes the mark that makes the next start test the device. Errors are only logged: the device may reject every
 /// write.
-pub(super) fn note_failure(dir: &Path, error: &Error) {
+pub(super) fn record_failure(dir: &Path, error: &Error) {
     let text = format!(
         "{error}\nThe next start tests this device, and removes this file if the test passes.\n"
     );
-    let written = File::create(dir.join(FAILURE_NAME)).and_then(|mut file| {
+    let written = File::create(dir.join(FAILURE_MARKER_NAME)).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         File::open(dir)?.sync_all()
@@ -73,16 +73,16 @@ pub(super) fn note_failure(dir: &Path, error: &Error) {
 
 /// After a failed sync: tests the device, and removes the mark if it passes.
 pub(super) fn check_after_failure(dir: &Path) -> Result<(), OpenError> {
-    let mark = dir.join(FAILURE_NAME);
-    if !mark.exists() {
+    let marker = dir.join(FAILURE_MARKER_NAME);
+    if !marker.exists() {
         return Ok(());
     }
-    write_and_read_back(&dir.join(TEST_NAME)).map_err(|error| OpenError::DeviceFails {
+    write_and_read_back(&dir.join(TEST_FILE_NAME)).map_err(|error| OpenError::DeviceFailed {
         path: dir.to_owned(),
         detail: error.to_string(),
     })?;
     tracing::warn!("a sync failed here before; the device has passed its test, starting");
-    fs::remove_file(&mark).map_err(file_error("removing", &mark))
+    fs::remove_file(&marker).map_err(file_error("removing", &marker))
 }
 
 fn write_and_read_back(path: &Path) -> io::Result<()> {
@@ -131,7 +131,7 @@ mod tests {
     /// Goal: a file system without free inodes counts as full, even with free bytes. Found with a node that kept its
     /// leaderships until it could create no more files.
     #[test]
-    fn free_space_is_the_smaller_share_of_bytes_and_inodes() {
+    fn free_ratio_is_minimum_of_bytes_and_inodes() {
         let space = DiskSpace {
             available_bytes: 80,
             total_bytes: 100,
@@ -153,30 +153,30 @@ mod tests {
     }
 
     #[test]
-    fn a_good_device_passes_and_the_mark_goes() {
+    fn healthy_device_passes_and_marker_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let error = Error::Io {
             action: "syncing",
             message: "for a test".to_owned(),
         };
-        note_failure(dir.path(), &error);
-        assert!(dir.path().join(FAILURE_NAME).exists());
+        record_failure(dir.path(), &error);
+        assert!(dir.path().join(FAILURE_MARKER_NAME).exists());
         check_after_failure(dir.path()).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     /// A directory in place of the test file simulates a device that rejects writes.
     #[test]
-    fn a_device_that_fails_is_rejected_and_the_mark_stays() {
+    fn failing_device_is_rejected_and_marker_remains() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FAILURE_NAME), "").unwrap();
-        fs::create_dir(dir.path().join(TEST_NAME)).unwrap();
+        fs::write(dir.path().join(FAILURE_MARKER_NAME), "").unwrap();
+        fs::create_dir(dir.path().join(TEST_FILE_NAME)).unwrap();
         for _ in 0..2 {
             assert!(matches!(
                 check_after_failure(dir.path()),
-                Err(OpenError::DeviceFails { .. })
+                Err(OpenError::DeviceFailed { .. })
             ));
         }
-        assert!(dir.path().join(FAILURE_NAME).exists());
+        assert!(dir.path().join(FAILURE_MARKER_NAME).exists());
     }
 }

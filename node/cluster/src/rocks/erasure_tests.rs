@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use roost_state::storage::Store as _;
-use roost_state::testing::erasure::{fetch_rest, has_ann, remove_ann};
+use roost_state::testing::erasure::{contains_ann, fetch_remaining, remove_ann};
 use roost_state::testing::harness::Shard;
 
 use super::{Options, RocksStore};
@@ -15,44 +15,44 @@ use super::{Options, RocksStore};
 /// Goal: deleted rows and their keys leave every file, too. Method: the same on RocksDB, where some rows reach table files
 /// before they are deleted. RocksDB's list of files names keys until it is written again, so it is searched after a restart.
 #[test]
-fn no_file_names_an_erased_user() {
-    for every in 1..=3 {
+fn no_file_contains_erased_user() {
+    for purge_interval in 1..=3 {
         let dir = tempfile::tempdir().unwrap();
         let mut shard = Shard::empty();
         let open = || RocksStore::open(dir.path(), &Options::default()).unwrap();
         let store = Arc::new(open());
         shard.disk = Some(Arc::clone(&store) as _);
         let mut steps = 0;
-        let mut reclaim = |_: &Shard| {
+        let mut purge = |_: &Shard| {
             steps += 1;
-            if steps % every == 0 {
-                store.reclaim().unwrap();
+            if steps % purge_interval == 0 {
+                store.purge().unwrap();
             }
         };
-        remove_ann(&mut shard, &mut reclaim);
-        fetch_rest(&mut shard);
+        remove_ann(&mut shard, &mut purge);
+        fetch_remaining(&mut shard);
         assert_ne!(
-            naming_files(dir.path()),
+            files_containing_ann(dir.path()),
             [""; 0],
             "the search finds something"
         );
-        store.reclaim().unwrap();
-        let mut left = naming_files(dir.path());
-        left.retain(|file| !file.starts_with("MANIFEST"));
-        assert_eq!(left, [""; 0], "reclaimed after each {every}");
+        store.purge().unwrap();
+        let mut remaining = files_containing_ann(dir.path());
+        remaining.retain(|file| !file.starts_with("MANIFEST"));
+        assert_eq!(remaining, [""; 0], "reclaimed after each {purge_interval}");
         drop((shard, store));
         drop(open());
-        assert_eq!(naming_files(dir.path()), [""; 0], "after a restart");
+        assert_eq!(files_containing_ann(dir.path()), [""; 0], "after a restart");
     }
 }
 
 /// The names of all files that contain Ann's number.
-fn naming_files(dir: &Path) -> Vec<String> {
+fn files_containing_ann(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(naming_files(&path));
+            found.extend(files_containing_ann(&path));
             continue;
         }
         let content = match fs::read(&path) {
@@ -60,7 +60,7 @@ fn naming_files(dir: &Path) -> Vec<String> {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             content => content.unwrap(),
         };
-        if has_ann(&content) {
+        if contains_ann(&content) {
             found.push(path.file_name().unwrap().to_string_lossy().into_owned());
         }
     }

@@ -10,5 +10,5 @@ use super::wal_headers;
 /// # Errors
 /// If a file cannot be read or written.
 pub fn log_headers(directory: &Path) -> io::Result<()> {
-    wal_headers::disarm(directory)?.restore()
+    wal_headers::patch(directory)?.restore()
 }

@@ -43,14 +43,14 @@ use rocksdb::{ColumnFamily, DB, ErrorKind, IteratorMode, ReadOptions, WriteBatch
 use roost_proto::storage::Number;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{
-    Batch, Column, Error, Fill, Op, Read, Reclaimed, Rows, Store, keys, value,
+    Batch, Column, Error, Op, PurgeStats, Read, Rows, Store, StoreUsage, keys, value,
 };
 
-use self::deleted_ranges::Deleted;
+use self::deleted_ranges::DeletedRanges;
 pub use self::disk::{DiskSpace, disk_space};
 pub use self::options::Options;
-use self::snapshot::{Frozen, Views};
-use self::sync_marker::SyncMark;
+use self::snapshot::{LiveSnapshots, OwnedSnapshot};
+use self::sync_marker::SyncMarker;
 
 /// Why a data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ pub enum OpenError {
         "a write to {path} was lost before, and the device still fails its test ({detail}); free space on it or \
          replace it"
     )]
-    DeviceFails {
+    DeviceFailed {
         /// The data directory.
         path: PathBuf,
         /// Why the test failed.
@@ -91,7 +91,7 @@ pub enum OpenError {
 impl OpenError {
     /// The reason if the store is damaged, and `None` if it is unreachable, in use or of a newer version.
     #[must_use]
-    pub fn damage(&self) -> Option<String> {
+    pub fn corruption(&self) -> Option<String> {
         match self {
             Self::Store(error @ Error::Corrupt { .. }) => Some(error.to_string()),
             _ => None,
@@ -102,22 +102,22 @@ impl OpenError {
 /// See the module. The directory is closed when the last handle and every frozen view are dropped.
 pub struct RocksStore {
     engine: Arc<Engine>,
-    sync: Mutex<Syncs>,
+    sync: Mutex<SyncState>,
     dir: PathBuf,
 }
 
 /// The part that frozen views keep open too. Fields drop in order: the lock is released after the database is closed.
 struct Engine {
     db: DB,
-    views: Views,
-    deleted: Deleted,
+    views: LiveSnapshots,
+    deleted: DeletedRanges,
     /// Files that could not be deleted yet because a frozen view was reading them.
-    read_files: Mutex<Vec<PathBuf>>,
+    pinned_files: Mutex<Vec<PathBuf>>,
     _lock: File,
 }
 
-struct Syncs {
-    mark: SyncMark,
+struct SyncState {
+    marker: SyncMarker,
     /// The first error. After it the state of the device is unknown: a later success would say nothing about earlier
     /// writes.
     failed: Option<Error>,
@@ -137,39 +137,42 @@ impl RocksStore {
         corruption::check(dir)?;
         let db_dir = dir.join("db");
         let database_exists = db_dir.join("CURRENT").exists();
-        let mut mark = SyncMark::open(dir, database_exists)?;
+        let mut marker = SyncMarker::open(dir, database_exists)?;
         crash_points::passed("the sync mark is there");
-        check(&db_dir, options, mark.number())?;
+        verify_database(&db_dir, options, marker.number())?;
         let db = DB::open_cf_descriptors(&options.database(), &db_dir, options.columns())
             .map_err(|error| engine_error("opening", error))?;
-        mark.raise(last_sync(&db)?);
+        marker.advance_to(last_sync(&db)?);
         let store = Self {
             engine: Arc::new(Engine {
                 db,
-                views: Views::default(),
-                deleted: Deleted::default(),
-                read_files: Mutex::default(),
+                views: LiveSnapshots::default(),
+                deleted: DeletedRanges::default(),
+                pinned_files: Mutex::default(),
                 _lock: lock,
             }),
-            sync: Mutex::new(Syncs { mark, failed: None }),
+            sync: Mutex::new(SyncState {
+                marker,
+                failed: None,
+            }),
             dir: dir.to_owned(),
         };
         crash_points::passed("the database is there");
         store.sync()?;
         crash_points::passed("the first sync is done");
-        let notes = store.scan(Column::Node, keys::deletions());
-        store.engine.deleted.load(notes)?;
+        let deletions = store.scan(Column::Node, keys::deleted_ranges());
+        store.engine.deleted.load(deletions)?;
         Ok(store)
     }
 
     /// Records on disk, if possible, that the device lost a write or that the store is damaged.
-    fn failed(&self, action: &'static str, error: rocksdb::Error) -> Error {
-        let damaged = error.kind() == ErrorKind::Corruption;
+    fn record_failure(&self, action: &'static str, error: rocksdb::Error) -> Error {
+        let is_corrupt = error.kind() == ErrorKind::Corruption;
         let error = write_error(action, error);
-        if damaged {
-            corruption::condemn(&self.dir, &error.to_string())
+        if is_corrupt {
+            corruption::mark_corrupt(&self.dir, &error.to_string())
         } else {
-            disk::note_failure(&self.dir, &error)
+            disk::record_failure(&self.dir, &error)
         }
         error
     }
@@ -190,7 +193,7 @@ impl Engine {
                 Op::Put(column, key, value) => writes.put_cf(family(column), key, value),
                 // The row is set once and removed once. So a compaction drops both when it merges them, before the last
                 // level.
-                Op::Delete(column @ Column::State, key) if keys::is_set_once(key) => {
+                Op::Delete(column @ Column::State, key) if keys::is_write_once(key) => {
                     writes.single_delete_cf(family(column), key);
                 }
                 Op::Delete(column, key) => writes.delete_cf(family(column), key),
@@ -210,8 +213,8 @@ const BATCH_HEADER_BYTES: usize = 12;
 
 /// The most bytes that a change takes in RocksDB's batch: a kind, a column and two lengths are added.
 fn op_bytes(op: &Op) -> usize {
-    const BESIDE: usize = 1 + 5 + 2 * 5;
-    BESIDE
+    const OVERHEAD_BYTES: usize = 1 + 5 + 2 * 5;
+    OVERHEAD_BYTES
         + match op {
             Op::Put(_, key, value) => key.len() + value.len(),
             Op::Delete(_, key) => key.len(),
@@ -236,7 +239,7 @@ impl Read for RocksStore {
     }
 
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_> {
-        let Some(options) = within(&range, true) else {
+        let Some(options) = range_options(&range, true) else {
             return Box::new(std::iter::empty());
         };
         let family = self.engine.family(column);
@@ -251,9 +254,9 @@ impl Read for RocksStore {
 impl Store for RocksStore {
     fn write(&self, mut batch: Batch) -> Result<(), Error> {
         let Engine { deleted, views, .. } = &*self.engine;
-        let _noted = deleted.note(&mut batch, views.next());
+        let _guard = deleted.record(&mut batch, views.next_number());
         let written = self.engine.write(&batch);
-        written.map_err(|error| self.failed("writing", error))
+        written.map_err(|error| self.record_failure("writing", error))
     }
 
     fn sync(&self) -> Result<(), Error> {
@@ -261,27 +264,27 @@ impl Store for RocksStore {
         if let Some(error) = &sync.failed {
             return Err(error.clone());
         }
-        let result = self.sync_once(&mut sync.mark);
+        let result = self.sync_once(&mut sync.marker);
         sync.failed = result.as_ref().err().cloned();
         result
     }
 
-    fn freeze(&self) -> Arc<dyn Read> {
-        Arc::new(Frozen::of(Arc::clone(&self.engine)))
+    fn snapshot(&self) -> Arc<dyn Read> {
+        Arc::new(OwnedSnapshot::new(Arc::clone(&self.engine)))
     }
 
-    fn reclaim(&self) -> Result<Reclaimed, Error> {
-        purge::reclaim(&self.engine, &self.dir.join("db"))
+    fn purge(&self) -> Result<PurgeStats, Error> {
+        purge::purge(&self.engine, &self.dir.join("db"))
     }
 
-    fn fill(&self) -> Result<Fill, Error> {
-        usage::fill(&self.engine, &self.dir.join("db"))
+    fn usage(&self) -> Result<StoreUsage, Error> {
+        usage::measure(&self.engine, &self.dir.join("db"))
     }
 }
 
 impl RocksStore {
-    fn sync_once(&self, mark: &mut SyncMark) -> Result<(), Error> {
-        let number = mark.number() + 1;
+    fn sync_once(&self, marker: &mut SyncMarker) -> Result<(), Error> {
+        let number = marker.number() + 1;
         let key = Key::SyncMark.encode();
         let row = value::encode(&key, &Number { number });
         let family = self.engine.family(Column::Node);
@@ -290,9 +293,10 @@ impl RocksStore {
             .db
             .put_cf(family, &key, row)
             .and_then(|()| self.engine.db.flush_wal(true))
-            .map_err(|error| self.failed("syncing", error))?;
-        mark.record(number)
-            .inspect_err(|error| disk::note_failure(&self.dir, error))
+            .map_err(|error| self.record_failure("syncing", error))?;
+        marker
+            .record(number)
+            .inspect_err(|error| disk::record_failure(&self.dir, error))
     }
 }
 
@@ -312,39 +316,39 @@ fn lock(dir: &Path) -> Result<File, OpenError> {
 }
 
 /// Rejects a database that is damaged or lacks synced writes, and leaves it unchanged.
-fn check(db_dir: &Path, options: &Options, synced: u64) -> Result<(), OpenError> {
+fn verify_database(db_dir: &Path, options: &Options, synced: u64) -> Result<(), OpenError> {
     if !db_dir.exists() {
         return match synced {
             0 => Ok(()),
-            _ => Err(lost("the database is gone".to_owned())),
+            _ => Err(lost_writes_error("the database is gone".to_owned())),
         };
     }
-    let disarmed = wal_headers::disarm(db_dir).map_err(file_error("checking", db_dir))?;
+    let disarmed = wal_headers::patch(db_dir).map_err(file_error("checking", db_dir))?;
     // Before the first sync nothing is promised, and a crash may leave an incomplete database.
-    let checked = match synced {
+    let result = match synced {
         0 => Ok(()),
         _ => check_synced_writes(db_dir, options, synced),
     };
-    if checked.is_err() {
+    if result.is_err() {
         disarmed
             .restore()
             .map_err(file_error("restoring", db_dir))?;
     }
-    checked
+    result
 }
 
 /// Recovers into memory without changing the disk, and checks that all synced writes are there. A real opening would
 /// cut the WAL and delete the evidence. This costs a second replay, bounded by [`Options::wal_bytes_max`].
 fn check_synced_writes(db_dir: &Path, options: &Options, synced: u64) -> Result<(), OpenError> {
     if !db_dir.join("CURRENT").exists() {
-        return Err(lost("the database is gone".to_owned()));
+        return Err(lost_writes_error("the database is gone".to_owned()));
     }
     let db =
         DB::open_cf_descriptors_read_only(&options.database(), db_dir, options.columns(), false)
             .map_err(|error| engine_error("opening", error))?;
     let found = last_sync(&db)?;
     if found < synced {
-        return Err(lost(format!(
+        return Err(lost_writes_error(format!(
             "recovery reaches sync {found}, and sync {synced} had succeeded"
         )));
     }
@@ -361,7 +365,7 @@ fn last_sync(db: &DB) -> Result<u64, Error> {
     })
 }
 
-fn lost(detail: String) -> OpenError {
+fn lost_writes_error(detail: String) -> OpenError {
     OpenError::Store(Error::Corrupt {
         what: "write-ahead log",
         detail,
@@ -369,12 +373,12 @@ fn lost(detail: String) -> OpenError {
 }
 
 fn family(db: &DB, column: Column) -> &ColumnFamily {
-    db.cf_handle(options::name(column))
+    db.cf_handle(options::column_name(column))
         .expect("the database was opened with all of its columns")
 }
 
 /// Options for an iterator that stays within a range; `None` if the range is empty.
-fn within(range: &Range<Bytes>, fill_cache: bool) -> Option<ReadOptions> {
+fn range_options(range: &Range<Bytes>, fill_cache: bool) -> Option<ReadOptions> {
     if range.start >= range.end {
         return None;
     }

@@ -49,7 +49,7 @@ const BLOCK_BYTES: usize = 8 * 1024;
 const METADATA_BLOCK_BYTES: usize = 4 * 1024;
 
 /// Table files of the log column that wait to be merged.
-const LOG_FILES: i32 = 16;
+const LOG_COMPACTION_TRIGGER: i32 = 16;
 
 /// The share of a write buffer that the filter of its keys takes: about ten bits for a row of 100 bytes.
 const MEMTABLE_FILTER_RATIO: f64 = 0.015;
@@ -103,18 +103,18 @@ impl Options {
             if column == Column::Log {
                 // Logs are purged from the front and seldom read. With late compaction most of the rows are already
                 // deleted.
-                options.set_level_zero_file_num_compaction_trigger(LOG_FILES);
-                options.set_level_zero_slowdown_writes_trigger(LOG_FILES * 2);
-                options.set_level_zero_stop_writes_trigger(LOG_FILES * 3);
+                options.set_level_zero_file_num_compaction_trigger(LOG_COMPACTION_TRIGGER);
+                options.set_level_zero_slowdown_writes_trigger(LOG_COMPACTION_TRIGGER * 2);
+                options.set_level_zero_stop_writes_trigger(LOG_COMPACTION_TRIGGER * 3);
             }
-            ColumnFamilyDescriptor::new(name(column), options)
+            ColumnFamilyDescriptor::new(column_name(column), options)
         })
         .into()
     }
 }
 
 /// A column's name in the database. Frozen.
-pub(super) fn name(column: Column) -> &'static str {
+pub(super) fn column_name(column: Column) -> &'static str {
     match column {
         Column::Node => "node",
         Column::Log => "log",

@@ -18,8 +18,8 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions, propertie
 use roost_state::storage::keys;
 use roost_state::storage::keys::Key;
 
-use super::deleted_ranges::Taken;
-use super::{Column, Engine, Error, Reclaimed, engine_error, write_error};
+use super::deleted_ranges::PurgeRange;
+use super::{Column, Engine, Error, PurgeStats, engine_error, write_error};
 
 /// Maximum number of flushes of all columns. After them the old WAL files are deleted, or are about to be.
 const FLUSHES_MAX: u32 = 3;
@@ -27,96 +27,96 @@ const FLUSHES_MAX: u32 = 3;
 const CHECKS_MAX: u32 = 500;
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The same while a frozen view is read: a reader keeps its files until it has finished.
-const READ_CHECKS_MAX: u32 = 25;
+const PINNED_CHECKS_MAX: u32 = 25;
 
-pub(super) fn reclaim(engine: &Engine, db_dir: &Path) -> Result<Reclaimed, Error> {
-    engine.read_files.lock().retain(|file| file.exists());
-    if !engine.read_files.lock().is_empty() && engine.views.are_read() {
+pub(super) fn purge(engine: &Engine, db_dir: &Path) -> Result<PurgeStats, Error> {
+    engine.pinned_files.lock().retain(|file| file.exists());
+    if !engine.pinned_files.lock().is_empty() && engine.views.has_any() {
         // Only these files are left. Rewriting the same rows again would not remove them.
-        return Ok(Reclaimed {
-            waiting: engine.deleted.notes(),
-            ..Reclaimed::default()
+        return Ok(PurgeStats {
+            deferred: engine.deleted.ranges(),
+            ..PurgeStats::default()
         });
     }
-    let (taken, waiting) = engine.deleted.take(engine.views.oldest());
-    if taken.is_empty() {
-        return Ok(Reclaimed {
-            waiting,
-            ..Reclaimed::default()
+    let (purging, waiting) = engine.deleted.begin_purge(engine.views.oldest());
+    if purging.is_empty() {
+        return Ok(PurgeStats {
+            deferred: waiting,
+            ..PurgeStats::default()
         });
     }
-    let ranges: Vec<_> = taken.iter().map(Taken::place).collect();
-    match remove(engine, db_dir, &ranges) {
-        Ok(Removed {
+    let ranges: Vec<_> = purging.iter().map(PurgeRange::column_range).collect();
+    match remove_from_files(engine, db_dir, &ranges) {
+        Ok(RemovalResult {
             rewritten_bytes,
-            still_read: true,
+            is_pinned: true,
         }) => {
-            let waiting = waiting + taken.len();
-            engine.deleted.put_back(taken);
-            Ok(Reclaimed {
+            let waiting = waiting + purging.len();
+            engine.deleted.abort_purge(purging);
+            Ok(PurgeStats {
                 ranges: 0,
-                waiting,
+                deferred: waiting,
                 rewritten_bytes,
             })
         }
-        Ok(Removed {
+        Ok(RemovalResult {
             rewritten_bytes, ..
         }) => {
             engine
                 .deleted
-                .settle(&taken, |batch| engine.write(&batch))
+                .finish_purge(&purging, |batch| engine.write(&batch))
                 .map_err(|error| write_error("noting what was reclaimed", error))?;
-            if taken.iter().any(Taken::is_of_erased_user) {
+            if purging.iter().any(PurgeRange::is_erased_user) {
                 // The rows of the notes name the user, too.
-                remove(engine, db_dir, &[(Column::Node, keys::deletions())])?;
+                remove_from_files(engine, db_dir, &[(Column::Node, keys::deleted_ranges())])?;
             }
-            Ok(Reclaimed {
-                ranges: taken.len(),
-                waiting,
+            Ok(PurgeStats {
+                ranges: purging.len(),
+                deferred: waiting,
                 rewritten_bytes,
             })
         }
         Err(error) => {
-            engine.deleted.put_back(taken);
+            engine.deleted.abort_purge(purging);
             Err(error)
         }
     }
 }
 
-struct Removed {
+struct RemovalResult {
     /// Bytes of the table files that were written.
     rewritten_bytes: u64,
     /// Files with deleted rows remain as long as a frozen view reads them.
-    still_read: bool,
+    is_pinned: bool,
 }
 
-fn remove(
+fn remove_from_files(
     engine: &Engine,
     db_dir: &Path,
     ranges: &[(Column, Range<Bytes>)],
-) -> Result<Removed, Error> {
-    let mut old = end_wal(engine, db_dir)?;
-    old.append(&mut engine.read_files.lock());
-    let failed_before = failures(engine)?;
+) -> Result<RemovalResult, Error> {
+    let mut old = flush_wal_to_tables(engine, db_dir)?;
+    old.append(&mut engine.pinned_files.lock());
+    let errors_before = background_errors(engine)?;
     let before = table_files(engine)?;
     for (column, range) in ranges {
         compact(engine, *column, range);
     }
     // RocksDB's binding does not report whether a compaction succeeded.
-    if failures(engine)? > failed_before {
+    if background_errors(engine)? > errors_before {
         return Err(Error::Io {
             action: "reclaiming deleted rows",
             message: "a compaction failed; RocksDB's own log says why".to_owned(),
         });
     }
     let after = table_files(engine)?;
-    let gone = before.keys().filter(|name| !after.contains_key(*name));
-    old.extend(gone.map(|name| db_dir.join(name.trim_start_matches('/'))));
-    let gone = wait_until_gone(engine, old)?;
+    let deleted = before.keys().filter(|name| !after.contains_key(*name));
+    old.extend(deleted.map(|name| db_dir.join(name.trim_start_matches('/'))));
+    let deleted = wait_until_deleted(engine, old)?;
     let new = after.iter().filter(|(name, _)| !before.contains_key(*name));
-    Ok(Removed {
+    Ok(RemovalResult {
         rewritten_bytes: new.map(|(_, bytes)| bytes).sum(),
-        still_read: !gone,
+        is_pinned: !deleted,
     })
 }
 
@@ -126,14 +126,14 @@ fn remove(
 /// another column begins a new file, and not even then while the first column is being flushed for another reason. The
 /// file then stayed until that column's next flush. So one column always gets a new row and is flushed last, and all of
 /// it is repeated while a file remains.
-fn end_wal(engine: &Engine, db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
+fn flush_wal_to_tables(engine: &Engine, db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let mut old = wal_files(db_dir)?;
     for _ in 0..FLUSHES_MAX {
         flush(engine, Column::Log)?;
         flush(engine, Column::State)?;
         // Deletes a row that never exists: a new write that leaves nothing behind.
-        let never = Key::Deleted(Column::Node, b"").encode();
-        let touched = engine.db.delete_cf(engine.family(Column::Node), never);
+        let unused_key = Key::DeletedRange(Column::Node, b"").encode();
+        let touched = engine.db.delete_cf(engine.family(Column::Node), unused_key);
         touched.map_err(|error| write_error("flushing", error))?;
         flush(engine, Column::Node)?;
         old.retain(|file| file.exists());
@@ -168,18 +168,18 @@ fn compact(engine: &Engine, column: Column, range: &Range<Bytes>) {
 /// a live row in a file that needs no rewriting.
 fn last_before(end: &[u8]) -> Vec<u8> {
     /// No text and no number in a key has so many 0xff bytes in a row.
-    const BEHIND_ALL: [u8; 16] = [u8::MAX; 16];
+    const MAX_SUFFIX: [u8; 16] = [u8::MAX; 16];
     match end.split_last() {
         None => Vec::new(),
         Some((0, before)) => before.to_vec(),
-        Some((last, before)) => [before, &[last - 1], &BEHIND_ALL].concat(),
+        Some((last, before)) => [before, &[last - 1], &MAX_SUFFIX].concat(),
     }
 }
 
-fn failures(engine: &Engine) -> Result<u64, Error> {
-    let failures = engine.db.property_int_value(properties::BACKGROUND_ERRORS);
-    let failures = failures.map_err(|error| engine_error("counting failures", error))?;
-    Ok(failures.unwrap_or_default())
+fn background_errors(engine: &Engine) -> Result<u64, Error> {
+    let errors = engine.db.property_int_value(properties::BACKGROUND_ERRORS);
+    let errors = errors.map_err(|error| engine_error("counting failures", error))?;
+    Ok(errors.unwrap_or_default())
 }
 
 /// Names and sizes in bytes.
@@ -213,14 +213,14 @@ pub(super) fn wal_files(db_dir: &Path) -> Result<Vec<PathBuf>, Error> {
 }
 
 /// Waits until the files are deleted. Returns false if a frozen view still reads some of them.
-fn wait_until_gone(engine: &Engine, mut files: Vec<PathBuf>) -> Result<bool, Error> {
+fn wait_until_deleted(engine: &Engine, mut files: Vec<PathBuf>) -> Result<bool, Error> {
     for checks in 0..CHECKS_MAX {
         files.retain(|file| file.exists());
         if files.is_empty() {
             return Ok(true);
         }
-        if checks >= READ_CHECKS_MAX && engine.views.are_read() {
-            *engine.read_files.lock() = files;
+        if checks >= PINNED_CHECKS_MAX && engine.views.has_any() {
+            *engine.pinned_files.lock() = files;
             return Ok(false);
         }
         thread::sleep(CHECK_INTERVAL);
@@ -228,7 +228,7 @@ fn wait_until_gone(engine: &Engine, mut files: Vec<PathBuf>) -> Result<bool, Err
     let names = files.iter().filter_map(|file| file.file_name());
     let names: Vec<_> = names.map(|name| name.to_string_lossy()).collect();
     let message = format!("old files are still there: {}", names.join(", "));
-    *engine.read_files.lock() = files;
+    *engine.pinned_files.lock() = files;
     Err(Error::Io {
         action: "reclaiming deleted rows",
         message,
@@ -240,7 +240,7 @@ mod tests {
     use super::last_before;
 
     #[test]
-    fn the_last_key_before_an_end_is_before_it_and_behind_all_others() {
+    fn last_before_returns_greatest_key_below_end() {
         assert_eq!(last_before(b"a\0"), b"a");
         let last = last_before(&[1, 2, 5]);
         assert!(last < vec![1, 2, 5]);

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{DB, IteratorMode};
 
-use super::{Column, Engine, Error, Read, Rows, read_error, rows, within};
+use super::{Column, Engine, Error, Read, Rows, range_options, read_error, rows};
 
 type Snapshot<'a> = rocksdb::SnapshotWithThreadMode<'a, DB>;
 
@@ -28,17 +28,17 @@ self_cell::self_cell!(
 );
 
 /// Fields drop in order: the view's number is released after RocksDB's snapshot.
-pub(super) struct Frozen {
+pub(super) struct OwnedSnapshot {
     cell: Cell,
-    _number: Number,
+    _number: SnapshotGuard,
 }
 
-struct Number {
+struct SnapshotGuard {
     engine: Arc<Engine>,
     number: u64,
 }
 
-impl Drop for Number {
+impl Drop for SnapshotGuard {
     fn drop(&mut self) {
         self.engine.views.0.lock().live.remove(&self.number);
     }
@@ -46,17 +46,17 @@ impl Drop for Number {
 
 /// The frozen views that exist, numbered in the order of their creation.
 #[derive(Default)]
-pub(super) struct Views(Mutex<Numbers>);
+pub(super) struct LiveSnapshots(Mutex<SnapshotNumbers>);
 
 #[derive(Default)]
-struct Numbers {
+struct SnapshotNumbers {
     next: u64,
     live: BTreeSet<u64>,
 }
 
-impl Views {
+impl LiveSnapshots {
     /// The number of the next view.
-    pub(super) fn next(&self) -> u64 {
+    pub(super) fn next_number(&self) -> u64 {
         self.0.lock().next
     }
 
@@ -68,11 +68,11 @@ impl Views {
     }
 
     /// Whether any view exists.
-    pub(super) fn are_read(&self) -> bool {
+    pub(super) fn has_any(&self) -> bool {
         !self.0.lock().live.is_empty()
     }
 
-    fn add(&self) -> u64 {
+    fn register(&self) -> u64 {
         let mut numbers = self.0.lock();
         let number = numbers.next;
         numbers.next += 1;
@@ -81,20 +81,20 @@ impl Views {
     }
 }
 
-impl Frozen {
-    pub(super) fn of(engine: Arc<Engine>) -> Self {
+impl OwnedSnapshot {
+    pub(super) fn new(engine: Arc<Engine>) -> Self {
         // Without this pause a deletion could be noted before this view and written after it. Reclaiming would not wait
         // for the view.
         let pause = engine.deleted.pause();
-        let number = engine.views.add();
+        let number = engine.views.register();
         let cell = Cell::new(Arc::clone(&engine), |engine| engine.db.snapshot());
         drop(pause);
-        let _number = Number { engine, number };
+        let _number = SnapshotGuard { engine, number };
         Self { cell, _number }
     }
 }
 
-impl Read for Frozen {
+impl Read for OwnedSnapshot {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let family = self.cell.borrow_owner().family(column);
         let value = self.cell.borrow_dependent().get_cf(family, key);
@@ -103,7 +103,7 @@ impl Read for Frozen {
 
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_> {
         // A frozen view is read once, for a snapshot. Its rows must not evict the rows in use from the cache.
-        let Some(options) = within(&range, false) else {
+        let Some(options) = range_options(&range, false) else {
             return Box::new(std::iter::empty());
         };
         let family = self.cell.borrow_owner().family(column);

@@ -10,27 +10,27 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::{Error, OpenError, crash_points, file_error, lost};
+use super::{Error, OpenError, crash_points, file_error, lost_writes_error};
 
-const NAME: &str = "SYNCED";
+const FILE_NAME: &str = "SYNCED";
 /// Each slot has its own page, and a page is written completely or not at all.
-const SLOT_DISTANCE_BYTES: u64 = 4096;
+const SLOT_STRIDE_BYTES: u64 = 4096;
 const SLOT_BYTES: usize = 12;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct SyncMark {
+pub(super) struct SyncMarker {
     file: File,
     number: u64,
     synced_at: Instant,
 }
 
-impl SyncMark {
+impl SyncMarker {
     /// Reads the file, or creates it for a new database.
     pub(super) fn open(dir: &Path, database_exists: bool) -> Result<Self, OpenError> {
-        let path = dir.join(NAME);
+        let path = dir.join(FILE_NAME);
         if !path.exists() {
             if database_exists {
-                return Err(lost("the file SYNCED is gone".to_owned()));
+                return Err(lost_writes_error("the file SYNCED is gone".to_owned()));
             }
             create(dir).map_err(file_error("making", &path))?;
         }
@@ -39,9 +39,9 @@ impl SyncMark {
             .write(true)
             .open(&path)
             .map_err(file_error("opening", &path))?;
-        let number = newest(&file)
+        let number = read_latest(&file)
             .map_err(file_error("reading", &path))?
-            .ok_or_else(|| lost("the file SYNCED is damaged".to_owned()))?;
+            .ok_or_else(|| lost_writes_error("the file SYNCED is damaged".to_owned()))?;
         Ok(Self {
             file,
             number,
@@ -54,7 +54,7 @@ impl SyncMark {
     }
 
     /// Raises the number to the last sync in the database. After a power loss the file may hold a lower number.
-    pub(super) fn raise(&mut self, number: u64) {
+    pub(super) fn advance_to(&mut self, number: u64) {
         self.number = self.number.max(number);
     }
 
@@ -73,31 +73,31 @@ impl SyncMark {
 
 /// Creates the file atomically: an existing file always has a valid slot.
 fn create(dir: &Path) -> io::Result<()> {
-    let unfinished = dir.join("SYNCED.new");
-    let file = File::create(&unfinished)?;
-    file.set_len(2 * SLOT_DISTANCE_BYTES)?;
+    let temp_path = dir.join("SYNCED.new");
+    let file = File::create(&temp_path)?;
+    file.set_len(2 * SLOT_STRIDE_BYTES)?;
     write_slot(&file, 0)?;
     file.sync_all()?;
     crash_points::passed("the sync mark is written");
-    fs::rename(unfinished, dir.join(NAME))?;
+    fs::rename(temp_path, dir.join(FILE_NAME))?;
     File::open(dir)?.sync_all()
 }
 
-fn newest(file: &File) -> io::Result<Option<u64>> {
-    let mut newest = None;
+fn read_latest(file: &File) -> io::Result<Option<u64>> {
+    let mut latest = None;
     for slot in 0..2 {
         let mut bytes = [0; SLOT_BYTES];
-        match file.read_exact_at(&mut bytes, slot * SLOT_DISTANCE_BYTES) {
-            Ok(()) => newest = newest.max(decode(bytes)),
+        match file.read_exact_at(&mut bytes, slot * SLOT_STRIDE_BYTES) {
+            Ok(()) => latest = latest.max(decode(bytes)),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(newest)
+    Ok(latest)
 }
 
 fn write_slot(file: &File, number: u64) -> io::Result<()> {
-    file.write_all_at(&encode(number), number % 2 * SLOT_DISTANCE_BYTES)
+    file.write_all_at(&encode(number), number % 2 * SLOT_STRIDE_BYTES)
 }
 
 fn encode(number: u64) -> [u8; SLOT_BYTES] {
@@ -132,30 +132,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_sync_is_remembered_and_a_torn_slot_leaves_the_one_before() {
+    fn torn_slot_falls_back_to_previous_sync() {
         let dir = tempfile::tempdir().unwrap();
-        let mut mark = SyncMark::open(dir.path(), false).unwrap();
-        assert_eq!(mark.number(), 0);
-        mark.record(1).unwrap();
-        mark.record(2).unwrap();
-        assert_eq!(SyncMark::open(dir.path(), true).unwrap().number(), 2);
-        mark.file.write_all_at(b"torn", 0).unwrap();
-        assert_eq!(SyncMark::open(dir.path(), true).unwrap().number(), 1);
-        mark.file
-            .write_all_at(b"torn", SLOT_DISTANCE_BYTES)
+        let mut marker = SyncMarker::open(dir.path(), false).unwrap();
+        assert_eq!(marker.number(), 0);
+        marker.record(1).unwrap();
+        marker.record(2).unwrap();
+        assert_eq!(SyncMarker::open(dir.path(), true).unwrap().number(), 2);
+        marker.file.write_all_at(b"torn", 0).unwrap();
+        assert_eq!(SyncMarker::open(dir.path(), true).unwrap().number(), 1);
+        marker
+            .file
+            .write_all_at(b"torn", SLOT_STRIDE_BYTES)
             .unwrap();
-        assert!(SyncMark::open(dir.path(), true).is_err());
+        assert!(SyncMarker::open(dir.path(), true).is_err());
     }
 
     #[test]
-    fn an_empty_slot_is_no_mark() {
+    fn zeroed_slot_is_invalid() {
         assert_eq!(decode([0; SLOT_BYTES]), None);
         assert_eq!(decode(encode(0)), Some(0));
     }
 
     #[test]
-    fn a_database_without_the_file_is_rejected() {
+    fn rejects_database_without_marker() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(SyncMark::open(dir.path(), true).is_err());
+        assert!(SyncMarker::open(dir.path(), true).is_err());
     }
 }

@@ -23,12 +23,12 @@ fn put(store: &dyn Store, column: Column, key: &str, value: &[u8]) {
     store.write(batch).unwrap();
 }
 
-fn all() -> Range<Bytes> {
+fn full_range() -> Range<Bytes> {
     Bytes::new()..Bytes::from_static(b"\xff")
 }
 
 fn keys(store: &dyn Read, column: Column) -> Vec<String> {
-    let rows = store.scan(column, all()).map(|row| row.unwrap().0);
+    let rows = store.scan(column, full_range()).map(|row| row.unwrap().0);
     rows.map(|key| String::from_utf8(key.to_vec()).unwrap())
         .collect()
 }
@@ -48,7 +48,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Copies what a kill at this moment leaves.
-fn crashed(dir: &Path) -> TempDir {
+fn crash_image(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for file in files(dir) {
         let to = copy.path().join(file.strip_prefix(dir).unwrap());
@@ -58,7 +58,7 @@ fn crashed(dir: &Path) -> TempDir {
     copy
 }
 
-fn wals(dir: &Path) -> Vec<PathBuf> {
+fn wal_files(dir: &Path) -> Vec<PathBuf> {
     let mut wals = files(dir);
     wals.retain(|file| file.extension().is_some_and(|ext| ext == "log"));
     wals.retain(|file| file.metadata().unwrap().len() > 0);
@@ -88,7 +88,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Goal: both implementations keep the promises of the interface.
 #[test]
-fn both_stores_behave_alike() {
+fn both_stores_behave_identically() {
     let dir = tempfile::tempdir().unwrap();
     let stores: [Box<dyn Store>; 2] = [
         Box::new(open(dir.path()).unwrap()),
@@ -100,7 +100,7 @@ fn both_stores_behave_alike() {
             put(store, Column::State, key, key.as_bytes());
         }
         put(store, Column::Log, "b", b"other");
-        let frozen = store.freeze();
+        let frozen = store.snapshot();
         let mut batch = Batch::default();
         batch.delete(Column::State, "a");
         batch.put(Column::State, "c", "overwritten in the same batch");
@@ -117,33 +117,33 @@ fn both_stores_behave_alike() {
         assert_eq!(get(store, "c"), None);
         assert_eq!(get(&*frozen, "c"), Some("c".into()));
         let range = Bytes::from("b")..Bytes::from("e");
-        let within = store.scan(Column::State, range);
+        let in_range = store.scan(Column::State, range);
         assert_eq!(
-            within.map(|row| row.unwrap().0).collect::<Vec<_>>(),
+            in_range.map(|row| row.unwrap().0).collect::<Vec<_>>(),
             ["b", "d"]
         );
         let backwards = Bytes::from("e")..Bytes::from("b");
         assert_eq!(store.scan(Column::State, backwards).count(), 0);
-        store.reclaim().unwrap();
+        store.purge().unwrap();
         assert_eq!(keys(store, Column::State), ["b", "d", "e"]);
     }
 }
 
 #[test]
-fn a_crash_keeps_what_was_synced() {
+fn synced_writes_survive_crash() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     put(&store, Column::State, "synced", b"");
     store.sync().unwrap();
     put(&store, Column::State, "unsynced", b"");
-    let after = crashed(dir.path());
+    let after = crash_image(dir.path());
     let store = open(after.path()).unwrap();
     assert_eq!(keys(&store, Column::State), ["synced"]);
     drop(store);
     // Recovery itself is durable: another crash right after it changes nothing.
-    let again = crashed(after.path());
+    let recovered = crash_image(after.path());
     assert_eq!(
-        keys(&open(again.path()).unwrap(), Column::State),
+        keys(&open(recovered.path()).unwrap(), Column::State),
         ["synced"]
     );
 }
@@ -151,31 +151,31 @@ fn a_crash_keeps_what_was_synced() {
 /// After a power loss the file `SYNCED` may be older than the database. Counting must continue from the database. It
 /// once continued from the file, and other nodes would then have taken the store for an old copy.
 #[test]
-fn syncs_are_counted_on_from_the_database() {
+fn sync_count_resumes_from_database() {
     let dir = tempfile::tempdir().unwrap();
     let last = |store: &RocksStore| {
         let row = value::get::<Number>(store, &Key::SyncMark).unwrap();
         row.unwrap().number
     };
     let store = open(dir.path()).unwrap();
-    let mark = dir.path().join("SYNCED");
-    let older = fs::read(&mark).unwrap();
+    let marker = dir.path().join("SYNCED");
+    let older = fs::read(&marker).unwrap();
     for _ in 0..5 {
         store.sync().unwrap();
     }
     let before = last(&store);
     drop(store);
-    fs::write(&mark, older).unwrap();
+    fs::write(&marker, older).unwrap();
     assert_eq!(last(&open(dir.path()).unwrap()), before + 1);
 }
 
 #[test]
-fn a_directory_has_one_owner_until_the_last_view_is_gone() {
+fn directory_stays_locked_until_last_snapshot_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     put(&store, Column::Node, "a", b"");
     assert!(matches!(open(dir.path()), Err(OpenError::InUse(_))));
-    let frozen = store.freeze();
+    let frozen = store.snapshot();
     drop(store);
     assert!(frozen.get(Column::Node, b"a").unwrap().is_some());
     assert!(matches!(open(dir.path()), Err(OpenError::InUse(_))));
@@ -184,7 +184,7 @@ fn a_directory_has_one_owner_until_the_last_view_is_gone() {
 }
 
 /// A directory with synced writes in its WAL, followed by unsynced writes that reached the file.
-struct Written {
+struct WalFixture {
     dir: TempDir,
     wal: PathBuf,
     /// Where the synced part of the WAL ends.
@@ -196,32 +196,32 @@ const UNSYNCED_ROWS: usize = 40;
 /// A sync mark in the WAL: the record's header (7), the batch's (12), tag, column, key and value.
 const LAST_RECORD_BYTES: usize = 7 + 12 + 2 + 2 + 8;
 
-fn written() -> Written {
+fn wal_fixture() -> WalFixture {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     for row in 0..SYNCED_ROWS {
         put(&store, Column::State, &format!("synced {row:02}"), b"value");
         store.sync().unwrap();
     }
-    let synced_bytes = fs::metadata(&wals(dir.path())[0]).unwrap().len() as usize;
+    let synced_bytes = fs::metadata(&wal_files(dir.path())[0]).unwrap().len() as usize;
     // More than RocksDB's buffer of 1 MiB, so that some of it reaches the file without a sync.
     for row in 0..UNSYNCED_ROWS {
         let key = format!("unsynced {row:02}");
         put(&store, Column::State, &key, &vec![7; 100_000]);
     }
-    let dir = crashed(dir.path());
-    let [wal] = <[PathBuf; 1]>::try_from(wals(dir.path())).unwrap();
+    let dir = crash_image(dir.path());
+    let [wal] = <[PathBuf; 1]>::try_from(wal_files(dir.path())).unwrap();
     assert!(fs::metadata(&wal).unwrap().len() as usize > synced_bytes + 1_000_000);
-    Written {
+    WalFixture {
         dir,
         wal,
         synced_bytes,
     }
 }
 
-impl Written {
+impl WalFixture {
     fn copy(&self) -> (TempDir, PathBuf) {
-        let dir = crashed(self.dir.path());
+        let dir = crash_image(self.dir.path());
         let wal = dir
             .path()
             .join(self.wal.strip_prefix(self.dir.path()).unwrap());
@@ -233,36 +233,36 @@ impl Written {
 /// synced part of the WAL, and every bit of its last record, including the header. Compare all files before and after.
 /// (One flipped bit in a record's type once hung RocksDB's recovery: see `frames`.)
 #[test]
-fn damage_to_what_was_synced_is_rejected_and_left_alone() {
-    let written = written();
-    let (dir, wal) = written.copy();
+fn corrupt_synced_writes_are_rejected_and_left_untouched() {
+    let fixture = wal_fixture();
+    let (dir, wal) = fixture.copy();
     // The unsynced part is no longer needed, and a small file is compared and replayed faster.
     let file = File::options().write(true).open(&wal).unwrap();
-    file.set_len(written.synced_bytes as u64 + 10_000).unwrap();
+    file.set_len(fixture.synced_bytes as u64 + 10_000).unwrap();
     let before = contents(dir.path());
-    let rejected = |byte: usize, bit: u32| {
+    let assert_rejected = |byte: usize, bit: u32| {
         flip_bit(&wal, byte, bit);
         assert!(is_corrupt(&open(dir.path())), "byte {byte} bit {bit}");
         flip_bit(&wal, byte, bit);
         assert!(contents(dir.path()) == before, "byte {byte} bit {bit}");
     };
-    for byte in (0..written.synced_bytes).step_by(11) {
-        rejected(byte, byte as u32 % 8);
+    for byte in (0..fixture.synced_bytes).step_by(11) {
+        assert_rejected(byte, byte as u32 % 8);
     }
-    for byte in written.synced_bytes - LAST_RECORD_BYTES..written.synced_bytes {
-        (0..8).for_each(|bit| rejected(byte, bit));
+    for byte in fixture.synced_bytes - LAST_RECORD_BYTES..fixture.synced_bytes {
+        (0..8).for_each(|bit| assert_rejected(byte, bit));
     }
     assert!(open(dir.path()).is_ok(), "undamaged it opens");
 }
 
 /// Goal: a torn tail is recovered. Method: after the synced part, flip bits, cut the file and zero pages.
 #[test]
-fn damage_behind_what_was_synced_is_a_torn_tail() {
-    let written = written();
-    let end = fs::metadata(&written.wal).unwrap().len() as usize;
-    let tear = |how: &dyn Fn(&Path)| {
-        let (dir, wal) = written.copy();
-        how(&wal);
+fn corruption_after_last_sync_is_treated_as_torn_tail() {
+    let fixture = wal_fixture();
+    let end = fs::metadata(&fixture.wal).unwrap().len() as usize;
+    let tear = |damage_wal: &dyn Fn(&Path)| {
+        let (dir, wal) = fixture.copy();
+        damage_wal(&wal);
         let store = open(dir.path()).unwrap();
         let keys = keys(&store, Column::State);
         let synced = keys.iter().filter(|key| key.starts_with("synced")).count();
@@ -273,9 +273,9 @@ fn damage_behind_what_was_synced_is_a_torn_tail() {
         }
         keys.len() - SYNCED_ROWS
     };
-    let whole = tear(&|_| {});
-    assert!(whole >= 10);
-    let first = written.synced_bytes;
+    let untorn_rows = tear(&|_| {});
+    assert!(untorn_rows >= 10);
+    let first = fixture.synced_bytes;
     for byte in [
         first,
         first + 4,
@@ -284,14 +284,17 @@ fn damage_behind_what_was_synced_is_a_torn_tail() {
         first + 5000,
         end - 1,
     ] {
-        assert!(tear(&|wal| flip_bit(wal, byte, 3)) <= whole, "byte {byte}");
+        assert!(
+            tear(&|wal| flip_bit(wal, byte, 3)) <= untorn_rows,
+            "byte {byte}"
+        );
     }
     for length in [first, first + 1, first + 8, first + 500_000, end - 1] {
-        let cut = |wal: &Path| {
+        let truncate = |wal: &Path| {
             let file = File::options().write(true).open(wal).unwrap();
             file.set_len(length as u64).unwrap();
         };
-        assert!(tear(&cut) < whole + 1, "cut at {length}");
+        assert!(tear(&truncate) < untorn_rows + 1, "cut at {length}");
     }
     let zeroed_page = |wal: &Path| {
         let mut bytes = fs::read(wal).unwrap();
@@ -300,44 +303,44 @@ fn damage_behind_what_was_synced_is_a_torn_tail() {
         fs::write(wal, bytes).unwrap();
     };
     assert_eq!(tear(&zeroed_page), 0);
-    let zeros_behind = |wal: &Path| {
+    let zeroed_tail = |wal: &Path| {
         let mut bytes = fs::read(wal).unwrap();
         bytes.truncate(first);
         bytes.resize(first + 1_000_000, 0);
         fs::write(wal, bytes).unwrap();
     };
-    assert_eq!(tear(&zeros_behind), 0);
+    assert_eq!(tear(&zeroed_tail), 0);
 }
 
 /// Goal: a hole in the synced part that begins and ends between records is rejected. Method: zeros from the start of a
 /// record to the end of its block, followed by intact records.
 #[test]
-fn a_hole_between_records_is_rejected() {
+fn rejects_hole_between_records() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     put(&store, Column::State, "a", b"");
     store.sync().unwrap();
-    let hole = fs::metadata(&wals(dir.path())[0]).unwrap().len() as usize;
+    let hole = fs::metadata(&wal_files(dir.path())[0]).unwrap().len() as usize;
     // Fills the block: header, batch header, tag, column, key and lengths take 26 bytes more.
     put(&store, Column::State, "b", &vec![7; 32 * 1024 - hole - 27]);
     store.sync().unwrap();
     put(&store, Column::State, "c", b"");
     store.sync().unwrap();
-    let damaged = crashed(dir.path());
-    let wal = &wals(damaged.path())[0];
+    let corrupt = crash_image(dir.path());
+    let wal = &wal_files(corrupt.path())[0];
     let mut bytes = fs::read(wal).unwrap();
     bytes[hole..32 * 1024].fill(0);
     assert!(bytes.len() > 32 * 1024);
     fs::write(wal, bytes).unwrap();
-    assert!(is_corrupt(&open(damaged.path())));
+    assert!(is_corrupt(&open(corrupt.path())));
 }
 
 #[test]
-fn a_synced_wal_that_is_cut_or_gone_is_rejected() {
-    let written = written();
-    let (dir, wal) = written.copy();
+fn rejects_truncated_or_missing_synced_wal() {
+    let fixture = wal_fixture();
+    let (dir, wal) = fixture.copy();
     let file = File::options().write(true).open(&wal).unwrap();
-    file.set_len(written.synced_bytes as u64 - 1).unwrap();
+    file.set_len(fixture.synced_bytes as u64 - 1).unwrap();
     assert!(is_corrupt(&open(dir.path())));
     fs::remove_file(&wal).unwrap();
     assert!(is_corrupt(&open(dir.path())));
@@ -345,7 +348,7 @@ fn a_synced_wal_that_is_cut_or_gone_is_rejected() {
     assert!(is_corrupt(&open(dir.path())));
     fs::remove_dir_all(dir.path().join("db")).unwrap();
     assert!(is_corrupt(&open(dir.path())), "it is not made anew");
-    let (dir, _) = written.copy();
+    let (dir, _) = fixture.copy();
     fs::remove_file(dir.path().join("SYNCED")).unwrap();
     assert!(is_corrupt(&open(dir.path())));
 }
@@ -353,7 +356,7 @@ fn a_synced_wal_that_is_cut_or_gone_is_rejected() {
 /// Goal: damage in an older WAL file is rejected too, when some columns have moved to table files and others have not.
 /// Method: damage each of several files, by a flipped bit in the middle or by removal.
 #[test]
-fn damage_in_any_wal_file_is_rejected() {
+fn rejects_corruption_in_any_wal_file() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     for round in 0..3 {
@@ -368,36 +371,36 @@ fn damage_in_any_wal_file_is_rejected() {
     }
     put(&store, Column::Log, "last", b"");
     store.sync().unwrap();
-    let count = wals(dir.path()).len();
+    let count = wal_files(dir.path()).len();
     assert!(count >= 3, "{count} WAL files");
-    for at in 0..count {
-        let damaged = crashed(dir.path());
-        let wal = &wals(damaged.path())[at];
+    for index in 0..count {
+        let corrupt = crash_image(dir.path());
+        let wal = &wal_files(corrupt.path())[index];
         let middle = fs::metadata(wal).unwrap().len() as usize / 2;
         flip_bit(wal, middle, 0);
-        assert!(is_corrupt(&open(damaged.path())), "flip in WAL {at}");
+        assert!(is_corrupt(&open(corrupt.path())), "flip in WAL {index}");
         fs::remove_file(wal).unwrap();
-        assert!(is_corrupt(&open(damaged.path())), "WAL {at} removed");
+        assert!(is_corrupt(&open(corrupt.path())), "WAL {index} removed");
     }
-    let sound = crashed(dir.path());
-    assert_eq!(keys(&open(sound.path()).unwrap(), Column::Log).len(), 31);
+    let intact = crash_image(dir.path());
+    assert_eq!(keys(&open(intact.path()).unwrap(), Column::Log).len(), 31);
 }
 
 #[test]
-fn damage_in_a_table_file_is_rejected() {
+fn rejects_corruption_in_table_file() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
     put(&store, Column::State, "key", &[5; 1000]);
-    settle(&store);
+    compact_all(&store);
     drop(store);
     for table in files(dir.path()) {
         if table.extension().is_some_and(|ext| ext == "sst") {
             flip_bit(&table, 10, 0);
         }
     }
-    let served = open(dir.path()).map(|store| store.get(Column::State, b"key"));
+    let result = open(dir.path()).map(|store| store.get(Column::State, b"key"));
     assert!(matches!(
-        served,
+        result,
         Err(OpenError::Store(Error::Corrupt { .. })) | Ok(Err(Error::Corrupt { .. }))
     ));
 }
@@ -411,58 +414,58 @@ const HOME: Home = Home {
 struct Bodies(BTreeMap<u64, Vec<u8>>);
 
 impl Bodies {
-    fn of(count: u64, bytes: usize) -> Self {
+    fn random(count: u64, bytes: usize) -> Self {
         // The seed depends on the count, so that sets of different sizes share no bytes.
         let mut random = StdRng::seed_from_u64(count);
-        let body = |at| {
+        let body = |index| {
             let mut body = vec![0; bytes];
             random.fill_bytes(&mut body);
-            (at, body)
+            (index, body)
         };
         Self((0..count).map(body).collect())
     }
 
     fn put(&self, store: &RocksStore, column: Column, key: impl Fn(u64) -> Bytes) {
-        for (at, body) in &self.0 {
+        for (index, body) in &self.0 {
             let mut batch = Batch::default();
-            batch.put(column, key(*at), body.clone());
+            batch.put(column, key(*index), body.clone());
             store.write(batch).unwrap();
         }
     }
 
     /// Number of bodies found in the files. Searches for two short pieces, because fragments of records and ends of
     /// blocks may cut a body.
-    fn found(&self, dir: &Path) -> usize {
-        let mut heads: BTreeMap<&[u8], u64> = BTreeMap::new();
-        for (at, body) in &self.0 {
+    fn count_in_files(&self, dir: &Path) -> usize {
+        let mut needles: BTreeMap<&[u8], u64> = BTreeMap::new();
+        for (index, body) in &self.0 {
             let parts = [&body[20..36], &body[body.len() - 100..][..16]];
-            heads.extend(parts.map(|part| (part, *at)));
+            needles.extend(parts.map(|part| (part, *index)));
         }
         let mut found: BTreeSet<u64> = BTreeSet::new();
         for file in files(dir) {
             let bytes = fs::read(file).unwrap();
-            found.extend(bytes.windows(16).filter_map(|window| heads.get(window)));
+            found.extend(bytes.windows(16).filter_map(|window| needles.get(window)));
         }
         found.len()
     }
 }
 
 /// Eight entries per user.
-fn entry(at: u64) -> Bytes {
-    Key::Entry(HOME, &format!("{:06}", at / 8), at % 8 + 1).encode()
+fn entry(index: u64) -> Bytes {
+    Key::Entry(HOME, &format!("{:06}", index / 8), index % 8 + 1).encode()
 }
 
 fn delete(store: &RocksStore, entries: impl IntoIterator<Item = u64>) {
     let mut batch = Batch::default();
-    for at in entries {
-        batch.delete(Column::State, entry(at));
+    for index in entries {
+        batch.delete(Column::State, entry(index));
     }
     store.write(batch).unwrap();
     store.sync().unwrap();
 }
 
 /// Moves all rows to table files of the last level.
-fn settle(store: &RocksStore) {
+fn compact_all(store: &RocksStore) {
     for column in [Column::Node, Column::Log, Column::State] {
         let family = store.engine.family(column);
         store.engine.db.flush_cf(family).unwrap();
@@ -480,52 +483,54 @@ fn settle(store: &RocksStore) {
 /// found. Method: rows that exist, never existed, are overwritten, or are deleted in one of three ways; in memory, in
 /// files and in both.
 #[test]
-fn one_look_for_many_finds_the_same() {
+fn get_many_matches_individual_gets() {
     const ROWS: u64 = 400;
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
-    let sender = |at: u64| {
+    let sender = |index: u64| {
         let hash = |number: u64| UserHash(u128::from(number).to_be_bytes());
-        Key::Sender(HOME, hash(at / 8), hash(at), DeviceId(1)).encode()
+        Key::Sender(HOME, hash(index / 8), hash(index), DeviceId(1)).encode()
     };
-    let mut wanted: Vec<Bytes> = (0..ROWS).flat_map(|at| [entry(at), sender(at)]).collect();
-    wanted.sort_unstable();
-    let same = |when: &str| {
-        let one_by_one = wanted.iter().map(|key| store.get(Column::State, key));
+    let mut requested: Vec<Bytes> = (0..ROWS)
+        .flat_map(|index| [entry(index), sender(index)])
+        .collect();
+    requested.sort_unstable();
+    let assert_same = |phase: &str| {
+        let one_by_one = requested.iter().map(|key| store.get(Column::State, key));
         let one_by_one: Vec<_> = one_by_one.map(Result::unwrap).collect();
         assert!(one_by_one.iter().any(Option::is_some) && one_by_one.iter().any(Option::is_none));
-        let at_once = store.get_many(Column::State, &wanted).unwrap();
-        assert_eq!(at_once, one_by_one, "{when}");
+        let batched = store.get_many(Column::State, &requested).unwrap();
+        assert_eq!(batched, one_by_one, "{phase}");
     };
     for round in 0..5u64 {
         let mut batch = Batch::default();
-        for at in (0..ROWS).filter(|at| (at + round) % 5 < 2) {
-            batch.delete(Column::State, entry(at));
-            batch.put(Column::State, entry(at), format!("{round} {at}"));
-            batch.put(Column::State, sender(at), format!("{round} {at}"));
+        for index in (0..ROWS).filter(|index| (index + round) % 5 < 2) {
+            batch.delete(Column::State, entry(index));
+            batch.put(Column::State, entry(index), format!("{round} {index}"));
+            batch.put(Column::State, sender(index), format!("{round} {index}"));
         }
         store.write(batch).unwrap();
-        same("after writing");
+        assert_same("after writing");
         let mut batch = Batch::default();
-        for at in (0..ROWS).filter(|at| (at + round) % 5 == 1) {
-            batch.delete(Column::State, entry(at));
-            batch.delete(Column::State, sender(at));
+        for index in (0..ROWS).filter(|index| (index + round) % 5 == 1) {
+            batch.delete(Column::State, entry(index));
+            batch.delete(Column::State, sender(index));
         }
         batch.delete_range(Column::State, sender(50 * round)..sender(50 * round + 30));
         store.write(batch).unwrap();
-        same("after deleting");
+        assert_same("after deleting");
         let family = store.engine.family(Column::State);
         store.engine.db.flush_cf(family).unwrap();
-        same("in files");
+        assert_same("in files");
     }
-    settle(&store);
-    same("on the last level");
+    compact_all(&store);
+    assert_same("on the last level");
 }
 
 /// The table files of the state column, with their sizes in bytes.
 fn state_files(store: &RocksStore) -> BTreeMap<String, u64> {
     let files = store.engine.db.live_files().unwrap().into_iter();
-    let files = files.filter(|file| file.column_family_name == options::name(Column::State));
+    let files = files.filter(|file| file.column_family_name == options::column_name(Column::State));
     files.map(|file| (file.name, file.size as u64)).collect()
 }
 
@@ -540,70 +545,75 @@ fn small_files() -> Options {
 /// Goal: deleted bodies leave every file (contract C5). Method: search all bytes of all files for random bodies, before
 /// and after; in the WAL, in table files, and among rows that stay.
 #[test]
-fn reclaimed_rows_are_in_no_file() {
+fn purged_rows_are_in_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
-    let mut bodies = Bodies::of(200, 500);
-    let log = |at| Key::LogEntry(HOME.replica, at).encode();
+    let mut bodies = Bodies::random(200, 500);
+    let log = |index| Key::LogEntry(HOME.replica, index).encode();
     bodies.put(&store, Column::Log, log);
     let later = Bodies(bodies.0.split_off(&100));
     bodies.put(&store, Column::State, entry);
     // Half of them in table files on the last level, half in the WAL.
-    settle(&store);
+    compact_all(&store);
     later.put(&store, Column::State, entry);
     bodies.0.extend(later.0);
     store.sync().unwrap();
-    assert_eq!(bodies.found(dir.path()), 200);
+    assert_eq!(bodies.count_in_files(dir.path()), 200);
     let mut batch = Batch::default();
     batch.delete_range(Column::Log, keys::log_entries(HOME.replica, 0..200));
     store.write(batch).unwrap();
     delete(&store, 0..190);
-    assert_eq!(bodies.found(dir.path()), 200);
-    let reclaimed = store.reclaim().unwrap();
+    assert_eq!(bodies.count_in_files(dir.path()), 200);
+    let purged = store.purge().unwrap();
     assert_eq!(
-        (reclaimed.ranges, reclaimed.waiting),
+        (purged.ranges, purged.deferred),
         (1 + 190_usize.div_ceil(8), 0)
     );
-    let kept = Bodies(bodies.0.split_off(&190));
-    assert_eq!(bodies.found(dir.path()), 0);
-    assert_eq!(kept.found(dir.path()), 10);
+    let retained = Bodies(bodies.0.split_off(&190));
+    assert_eq!(bodies.count_in_files(dir.path()), 0);
+    assert_eq!(retained.count_in_files(dir.path()), 10);
     assert_eq!(
         store.scan(Column::State, keys::home_range(HOME)).count(),
         10
     );
     // A second call has nothing to do.
-    assert_eq!(store.reclaim().unwrap(), Reclaimed::default());
+    assert_eq!(store.purge().unwrap(), PurgeStats::default());
 }
 
 /// Goal: queues without deletions are not rewritten. Method: 6 MB of queues in a hundred table files of the last level.
 /// After the deletion of a few entries in two places nearly all files must be the same, and the bodies gone.
 #[test]
-fn queues_that_nobody_reads_are_not_rewritten() {
+fn purge_does_not_rewrite_untouched_queues() {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(dir.path(), &small_files()).unwrap();
-    let bodies = Bodies::of(6_000, 1_000);
+    let bodies = Bodies::random(6_000, 1_000);
     bodies.put(&store, Column::State, entry);
-    settle(&store);
+    compact_all(&store);
     let before = state_files(&store);
     let bytes: u64 = before.values().sum();
     assert!(before.len() > 50 && bytes > 6_000_000, "{before:?}");
 
-    let gone: Vec<u64> = (1_000..1_010).chain(4_000..4_003).collect();
-    delete(&store, gone.clone());
-    let reclaimed = store.reclaim().unwrap();
+    let removed: Vec<u64> = (1_000..1_010).chain(4_000..4_003).collect();
+    delete(&store, removed.clone());
+    let purged = store.purge().unwrap();
     let after = state_files(&store);
-    let same: u64 = before
+    let unchanged_bytes: u64 = before
         .iter()
         .filter(|(name, _)| after.contains_key(*name))
         .map(|(_, bytes)| bytes)
         .sum();
     assert!(
-        same * 10 > bytes * 9,
-        "{same} of {bytes} bytes stay, {reclaimed:?}"
+        unchanged_bytes * 10 > bytes * 9,
+        "{unchanged_bytes} of {bytes} bytes stay, {purged:?}"
     );
-    assert!(reclaimed.rewritten_bytes * 10 < bytes, "{reclaimed:?}");
-    let deleted = Bodies(gone.iter().map(|at| (*at, bodies.0[at].clone())).collect());
-    assert_eq!(deleted.found(dir.path()), 0);
+    assert!(purged.rewritten_bytes * 10 < bytes, "{purged:?}");
+    let deleted = Bodies(
+        removed
+            .iter()
+            .map(|index| (*index, bodies.0[index].clone()))
+            .collect(),
+    );
+    assert_eq!(deleted.count_in_files(dir.path()), 0);
     assert_eq!(
         store.scan(Column::State, keys::home_range(HOME)).count(),
         6_000 - 13
@@ -613,65 +623,65 @@ fn queues_that_nobody_reads_are_not_rewritten() {
 /// Goal: messages that are written and deleted between two reclaimings cause no rewriting, whatever rows are next to
 /// them. Method: as above, with one more entry for each user, written and deleted in memory.
 #[test]
-fn entries_that_live_shortly_rewrite_nothing() {
+fn short_lived_entries_cause_no_rewrites() {
     let dir = tempfile::tempdir().unwrap();
     let store = RocksStore::open(dir.path(), &small_files()).unwrap();
-    Bodies::of(6_000, 1_000).put(&store, Column::State, entry);
-    settle(&store);
+    Bodies::random(6_000, 1_000).put(&store, Column::State, entry);
+    compact_all(&store);
     let before = state_files(&store);
-    let short = |at: u64| Key::Entry(HOME, &format!("{at:06}"), 9).encode();
-    let bodies = Bodies::of(750, 200);
-    bodies.put(&store, Column::State, short);
+    let short_lived = |index: u64| Key::Entry(HOME, &format!("{index:06}"), 9).encode();
+    let bodies = Bodies::random(750, 200);
+    bodies.put(&store, Column::State, short_lived);
     store.sync().unwrap();
-    assert_eq!(bodies.found(dir.path()), 750);
-    for at in 0..750 {
+    assert_eq!(bodies.count_in_files(dir.path()), 750);
+    for index in 0..750 {
         let mut batch = Batch::default();
-        batch.delete(Column::State, short(at));
+        batch.delete(Column::State, short_lived(index));
         store.write(batch).unwrap();
     }
-    let reclaimed = store.reclaim().unwrap();
-    assert_eq!(reclaimed.ranges, 750);
-    assert_eq!(bodies.found(dir.path()), 0);
+    let purged = store.purge().unwrap();
+    assert_eq!(purged.ranges, 750);
+    assert_eq!(bodies.count_in_files(dir.path()), 0);
     let after = state_files(&store);
-    let gone: Vec<_> = before
+    let removed: Vec<_> = before
         .keys()
         .filter(|name| !after.contains_key(*name))
         .collect();
-    assert!(gone.is_empty(), "{gone:?} were rewritten");
+    assert!(removed.is_empty(), "{removed:?} were rewritten");
 }
 
 /// Goal: each value shows the fill of its own bound. Method: move 4 MB of bodies from memory and WAL into table files,
 /// read them, delete some. Each step must show where the bytes are.
 #[test]
-fn fills_show_where_the_bytes_are() {
+fn usage_tracks_bytes_through_memtable_wal_and_cache() {
     const BYTES: u64 = 4_000_000;
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
-    let before = store.fill().unwrap();
-    Bodies::of(400, 10_000).put(&store, Column::State, entry);
+    let before = store.usage().unwrap();
+    Bodies::random(400, 10_000).put(&store, Column::State, entry);
     store.sync().unwrap();
-    let written = store.fill().unwrap();
+    let after_write = store.usage().unwrap();
     // RocksDB takes memory in pieces of 1 MiB, and one may have existed before.
     assert!(
-        written.write_buffer_bytes > before.write_buffer_bytes + BYTES / 2,
-        "{before:?}, {written:?}"
+        after_write.write_buffer_bytes > before.write_buffer_bytes + BYTES / 2,
+        "{before:?}, {after_write:?}"
     );
     assert!(
-        written.wal_bytes > before.wal_bytes + BYTES,
-        "{before:?}, {written:?}"
+        after_write.wal_bytes > before.wal_bytes + BYTES,
+        "{before:?}, {after_write:?}"
     );
-    let wals = wals(dir.path()).into_iter();
+    let wals = wal_files(dir.path()).into_iter();
     let on_disk: u64 = wals.map(|file| file.metadata().unwrap().len()).sum();
-    assert_eq!(written.wal_bytes, on_disk);
+    assert_eq!(after_write.wal_bytes, on_disk);
 
-    settle(&store);
-    let flushed = store.fill().unwrap();
+    compact_all(&store);
+    let flushed = store.usage().unwrap();
     assert!(flushed.write_buffer_bytes < BYTES / 2, "{flushed:?}");
     assert_eq!(
         store.scan(Column::State, keys::home_range(HOME)).count(),
         400
     );
-    let read = store.fill().unwrap();
+    let read = store.usage().unwrap();
     assert!(
         read.block_cache_bytes > flushed.block_cache_bytes + BYTES / 2,
         "{flushed:?}, {read:?}"
@@ -679,80 +689,80 @@ fn fills_show_where_the_bytes_are() {
 
     // The entries of four users.
     delete(&store, 0..32);
-    assert_eq!(store.fill().unwrap().deleted_ranges, 4);
-    store.reclaim().unwrap();
-    let reclaimed = store.fill().unwrap();
-    assert_eq!(reclaimed.deleted_ranges, 0);
-    assert!(reclaimed.wal_bytes < BYTES / 2, "{reclaimed:?}");
+    assert_eq!(store.usage().unwrap().deleted_ranges, 4);
+    store.purge().unwrap();
+    let purged = store.usage().unwrap();
+    assert_eq!(purged.deleted_ranges, 0);
+    assert!(purged.wal_bytes < BYTES / 2, "{purged:?}");
 }
 
 /// Goal: a restart forgets no deletion. Method: crash between deletion and reclaiming, then reclaim in the copy.
 #[test]
-fn deletions_before_a_crash_are_reclaimed_after_it() {
+fn deletions_before_crash_are_purged_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
-    let bodies = Bodies::of(80, 500);
+    let bodies = Bodies::random(80, 500);
     bodies.put(&store, Column::State, entry);
-    settle(&store);
+    compact_all(&store);
     delete(&store, 0..40);
     store
         .engine
         .db
         .flush_cf(store.engine.family(Column::State))
         .unwrap();
-    let after = crashed(dir.path());
-    let again = open(after.path()).unwrap();
-    assert_eq!(bodies.found(after.path()), 80);
-    assert_eq!(again.reclaim().unwrap().ranges, 5);
-    assert_eq!(bodies.found(after.path()), 40);
-    drop(again);
+    let after = crash_image(dir.path());
+    let recovered = open(after.path()).unwrap();
+    assert_eq!(bodies.count_in_files(after.path()), 80);
+    assert_eq!(recovered.purge().unwrap().ranges, 5);
+    assert_eq!(bodies.count_in_files(after.path()), 40);
+    drop(recovered);
     assert_eq!(
-        open(after.path()).unwrap().reclaim().unwrap(),
-        Reclaimed::default()
+        open(after.path()).unwrap().purge().unwrap(),
+        PurgeStats::default()
     );
 }
 
 /// Goal: files that a frozen view still reads cause no error, and are reclaimed later. Method: a view from after the
 /// deletion is in the middle of a scan, so RocksDB keeps the files.
 #[test]
-fn files_that_a_view_reads_are_reclaimed_behind_it() {
+fn files_pinned_by_scan_are_purged_afterward() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
-    let bodies = Bodies::of(16, 500);
+    let bodies = Bodies::random(16, 500);
     bodies.put(&store, Column::State, entry);
-    settle(&store);
+    compact_all(&store);
     delete(&store, 0..8);
-    let view = store.freeze();
+    let view = store.snapshot();
     let mut rows = view.scan(Column::State, keys::home_range(HOME));
     assert!(rows.next().unwrap().is_ok());
     for _ in 0..2 {
-        let reclaimed = store.reclaim().unwrap();
-        assert_eq!((reclaimed.ranges, reclaimed.waiting), (0, 1));
+        let purged = store.purge().unwrap();
+        assert_eq!((purged.ranges, purged.deferred), (0, 1));
     }
     drop(rows);
     drop(view);
-    assert_eq!(store.reclaim().unwrap().ranges, 1);
-    assert_eq!(bodies.found(dir.path()), 8);
+    assert_eq!(store.purge().unwrap().ranges, 1);
+    assert_eq!(bodies.count_in_files(dir.path()), 8);
 }
 
 /// Goal: rows that a frozen view needs are reclaimed when the view is gone. Method: one view from before the deletion,
 /// and one from after it, which must delay nothing.
 #[test]
-fn rows_of_a_frozen_view_are_reclaimed_when_it_is_dropped() {
+fn rows_pinned_by_snapshot_are_purged_after_drop() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).unwrap();
-    let bodies = Bodies::of(16, 500);
+    let bodies = Bodies::random(16, 500);
     bodies.put(&store, Column::State, entry);
-    let view = store.freeze();
+    let view = store.snapshot();
     delete(&store, 0..8);
-    let _later = store.freeze();
-    let waits = Reclaimed {
-        waiting: 1,
-        ..Reclaimed::default()
+    let _later = store.snapshot();
+    let blocked = PurgeStats {
+        deferred: 1,
+        ..PurgeStats::default()
     };
-    assert_eq!(store.reclaim().unwrap(), waits);
+    assert_eq!(store.purge().unwrap(), blocked);
     assert!(view.get(Column::State, &entry(3)).unwrap().is_some());
     drop(view);
-    assert_eq!(store.reclaim().unwrap().ranges, 1);
-    assert_eq!(bodies.found(dir.path()), 8);
+    assert_eq!(store.purge().unwrap().ranges, 1);
+    assert_eq!(bodies.count_in_files(dir.path()), 8);
 }

@@ -8,9 +8,9 @@ use std::path::Path;
 use rocksdb::properties::{self, PropName};
 
 use super::purge::wal_files;
-use super::{Column, Engine, Error, Fill, engine_error};
+use super::{Column, Engine, Error, StoreUsage, engine_error};
 
-pub(super) fn fill(engine: &Engine, db_dir: &Path) -> Result<Fill, Error> {
+pub(super) fn measure(engine: &Engine, db_dir: &Path) -> Result<StoreUsage, Error> {
     let mut write_buffer_bytes = 0;
     for column in [Column::Node, Column::Log, Column::State] {
         write_buffer_bytes += property(engine, column, properties::CUR_SIZE_ALL_MEM_TABLES)?;
@@ -20,12 +20,12 @@ pub(super) fn fill(engine: &Engine, db_dir: &Path) -> Result<Fill, Error> {
         // The file may be deleted between the listing and this call.
         wal_bytes += file.metadata().map_or(0, |metadata| metadata.len());
     }
-    Ok(Fill {
+    Ok(StoreUsage {
         // All columns share one cache.
         block_cache_bytes: property(engine, Column::State, properties::BLOCK_CACHE_USAGE)?,
         write_buffer_bytes,
         wal_bytes,
-        deleted_ranges: engine.deleted.notes(),
+        deleted_ranges: engine.deleted.ranges(),
     })
 }
 

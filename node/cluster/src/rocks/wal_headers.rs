@@ -20,7 +20,7 @@ const TYPE_OFFSET: usize = 6;
 const UNKNOWN_TYPE: u8 = 0x7f;
 
 /// Headers whose type was changed.
-pub(crate) struct Disarmed(Vec<Header>);
+pub(crate) struct PatchedHeaders(Vec<Header>);
 
 struct Header {
     file: PathBuf,
@@ -29,8 +29,8 @@ struct Header {
 }
 
 /// Searches all WAL and MANIFEST files for headers that would hang or mislead RocksDB, and changes their type.
-pub(crate) fn disarm(db_dir: &Path) -> io::Result<Disarmed> {
-    let mut disarmed = Disarmed(Vec::new());
+pub(crate) fn patch(db_dir: &Path) -> io::Result<PatchedHeaders> {
+    let mut patched = PatchedHeaders(Vec::new());
     for entry in fs::read_dir(db_dir)? {
         let path = entry?.path();
         let is_manifest = path
@@ -39,22 +39,22 @@ pub(crate) fn disarm(db_dir: &Path) -> io::Result<Disarmed> {
         if is_manifest {
             // After a power loss the tail of a MANIFEST may be zeros, and RocksDB reads nothing after them that is not
             // referred to.
-            disarmed.look_through(&path, is_recycled)?;
+            patched.scan_file(&path, is_recycled)?;
         } else if path.extension().is_some_and(|ext| ext == "log") {
-            disarmed.look_through(&path, |header| is_recycled(header) || is_zero(header))?;
+            patched.scan_file(&path, |header| is_recycled(header) || is_zero(header))?;
         }
     }
-    disarmed.write(|_| UNKNOWN_TYPE)?;
-    Ok(disarmed)
+    patched.write(|_| UNKNOWN_TYPE)?;
+    Ok(patched)
 }
 
-impl Disarmed {
+impl PatchedHeaders {
     /// Restores the original types, so that a rejected directory is unchanged.
     pub(crate) fn restore(self) -> io::Result<()> {
         self.write(|header| header.original)
     }
 
-    fn look_through(&mut self, path: &Path, bad: impl Fn(&[u8]) -> bool) -> io::Result<()> {
+    fn scan_file(&mut self, path: &Path, is_bad: impl Fn(&[u8]) -> bool) -> io::Result<()> {
         let mut file = File::open(path)?;
         let mut block = Vec::with_capacity(BLOCK_BYTES);
         let mut block_offset = 0;
@@ -66,7 +66,7 @@ impl Disarmed {
             if block.is_empty() {
                 return Ok(());
             }
-            if let Some((offset, original)) = first_bad_type(&block, &bad) {
+            if let Some((offset, original)) = first_bad_type(&block, &is_bad) {
                 self.0.push(Header {
                     file: path.to_owned(),
                     type_offset: block_offset + offset as u64,
@@ -88,10 +88,10 @@ impl Disarmed {
 
 /// The offset and value of the type in the first bad header of a block. The reader drops the rest of a block after a
 /// bad record, so one header per block is enough. The reader itself checks the checksums.
-fn first_bad_type(block: &[u8], bad: impl Fn(&[u8]) -> bool) -> Option<(usize, u8)> {
+fn first_bad_type(block: &[u8], is_bad: impl Fn(&[u8]) -> bool) -> Option<(usize, u8)> {
     let mut at = 0;
     while let Some(header) = block.get(at..at + HEADER_BYTES) {
-        if bad(header) {
+        if is_bad(header) {
             return Some((at + TYPE_OFFSET, header[TYPE_OFFSET]));
         }
         at += HEADER_BYTES + payload_bytes(header);
@@ -136,19 +136,19 @@ mod tests {
     }
 
     #[test]
-    fn bad_headers_are_changed_and_put_back() {
+    fn bad_headers_are_patched_and_restored() {
         let dir = tempfile::tempdir().unwrap();
         let check = |name: &str, second: Vec<u8>, changed: Option<usize>| {
             let path = dir.path().join(name);
             let bytes = file(&second);
             fs::write(&path, &bytes).unwrap();
-            let disarmed = disarm(dir.path()).unwrap();
+            let patched = patch(dir.path()).unwrap();
             let mut expected = bytes.clone();
             if let Some(at) = changed {
                 expected[BLOCK_BYTES + at] = UNKNOWN_TYPE;
             }
             assert!(fs::read(&path).unwrap() == expected, "{name}");
-            disarmed.restore().unwrap();
+            patched.restore().unwrap();
             assert!(fs::read(&path).unwrap() == bytes, "{name}");
             fs::remove_file(&path).unwrap();
         };

@@ -3,7 +3,7 @@
 use roost_proto::v1::{Code, Error};
 
 /// A final error: the same request will never succeed.
-pub fn last(code: Code, message: &str) -> Error {
+pub fn permanent(code: Code, message: &str) -> Error {
     Error {
         code: code.into(),
         message: message.to_owned(),
@@ -16,7 +16,7 @@ pub fn retryable(code: Code, message: &str, retry_after_ms: u64) -> Error {
     Error {
         retryable: true,
         retry_after_ms,
-        ..last(code, message)
+        ..permanent(code, message)
     }
 }
 

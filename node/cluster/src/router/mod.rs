@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::mpsc;
-use leader_cache::Leaders;
+use leader_cache::LeaderCache;
 use parking_lot::Mutex;
-pub use push_stream::{Allowance, PushStream};
+pub use push_stream::{Credits, PushStream};
 use roost_base::metrics;
 use roost_base::types::{NodeId, ShardId};
 use roost_proto::peer::{
@@ -36,12 +36,12 @@ use crate::peer::{self, Lane, Peers};
 use crate::replica::{self, Replicas, proposal};
 
 /// Shortest back-off between two attempts.
-const BACK_OFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// Longest back-off between two attempts.
-const BACK_OFF_MAX: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
 /// Time limit for counting in a limit. A new leader is elected within this time.
-const SPEND_WITHIN: Duration = Duration::from_secs(3);
+const CHARGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why the router gave up a request.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -74,7 +74,7 @@ pub struct Router {
     pub replicas: Arc<Replicas>,
     /// The links to all nodes.
     pub peers: Arc<dyn Peers>,
-    leaders: Leaders,
+    leaders: LeaderCache,
 }
 
 impl Router {
@@ -84,7 +84,7 @@ impl Router {
         Self {
             context: Arc::clone(&replicas.context),
             peers: Arc::clone(&replicas.peers),
-            leaders: Leaders::new(Arc::clone(&replicas)),
+            leaders: LeaderCache::new(Arc::clone(&replicas)),
             replicas,
         }
     }
@@ -100,20 +100,22 @@ impl Router {
     ///
     /// # Errors
     /// See [`Error`]. This node then keeps the placement that it has.
-    pub async fn refresh_placement(&self, within: Duration) -> Result<Arc<Placement>, Error> {
-        let known = self.placement();
-        let ask = shard_request::Request::ReadCluster(ReadCluster {
-            known_epoch: known.epoch,
+    pub async fn refresh_placement(&self, timeout: Duration) -> Result<Arc<Placement>, Error> {
+        let current = self.placement();
+        let request = shard_request::Request::ReadCluster(ReadCluster {
+            known_epoch: current.epoch,
         });
         let shard_response::Response::Cluster(cluster) =
-            self.request(ShardId::META, ask, within).await?
+            self.request(ShardId::META, request, timeout).await?
         else {
-            return Err(unexpected());
+            return Err(unexpected_response());
         };
-        if cluster.epoch == known.epoch {
-            Ok(known)
+        if cluster.epoch == current.epoch {
+            Ok(current)
         } else {
-            self.context.learn(&cluster).ok_or_else(unexpected)
+            self.context
+                .update_placement(&cluster)
+                .ok_or_else(unexpected_response)
         }
     }
 
@@ -126,8 +128,8 @@ impl Router {
     /// Whether the shard has answered none of this node's requests for longer than an election takes. False if there was
     /// no request.
     #[must_use]
-    pub fn is_silent(&self, shard: ShardId) -> bool {
-        self.leaders.is_silent(shard)
+    pub fn is_unresponsive(&self, shard: ShardId) -> bool {
+        self.leaders.is_unresponsive(shard)
     }
 
     /// Checks that clients may be sent to this node: it belongs to its cluster, is not stopping, and its replicas have
@@ -137,17 +139,17 @@ impl Router {
     /// What the node waits for, as a text for the operator.
     pub fn readiness(&self) -> Result<(), String> {
         self.context.health.readiness()?;
-        if self.placement().has_left(self.context.me) {
-            let why = "this node has left the cluster: stop it, and delete its data directory";
-            return Err(why.to_owned());
+        if self.placement().has_left(self.context.node_id) {
+            let reason = "this node has left the cluster: stop it, and delete its data directory";
+            return Err(reason.to_owned());
         }
         self.replicas.readiness()
     }
 
     /// See [`Replicas::cut_off`].
     #[must_use]
-    pub fn cut_off(&self) -> watch::Receiver<bool> {
-        self.replicas.cut_off()
+    pub fn watch_partitioned(&self) -> watch::Receiver<bool> {
+        self.replicas.watch_partitioned()
     }
 
     /// Proposes a command at the shard's leader, wherever it is, and waits until it is committed and applied.
@@ -158,9 +160,9 @@ impl Router {
         &self,
         shard: ShardId,
         command: command::Command,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Outcome, Error> {
-        self.propose_encoded(shard, proposal::encode(command), within)
+        self.propose_encoded(shard, proposal::encode(command), timeout)
             .await
     }
 
@@ -172,14 +174,14 @@ impl Router {
         &self,
         shard: ShardId,
         proposal: Proposal,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Outcome, Error> {
         let active_level = self.context.placements.borrow().active_level;
         proposal::check_level(&proposal, active_level).map_err(Error::Internal)?;
         let request = shard_request::Request::Propose(proposal);
-        match self.request(shard, request, within).await? {
+        match self.request(shard, request, timeout).await? {
             shard_response::Response::Outcome(outcome) => Ok(outcome),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -191,14 +193,14 @@ impl Router {
         &self,
         shard: ShardId,
         request: shard_request::Request,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<shard_response::Response, Error> {
         let request = ShardRequest {
             shard: shard.0,
             request: Some(request),
             unreachable: Vec::new(),
         };
-        let reply = self.at_leader(shard, within, |node, limit, unreachable| {
+        let reply = self.call_leader(shard, timeout, |node, attempt_timeout, unreachable| {
             let request = ShardRequest {
                 unreachable,
                 ..request.clone()
@@ -206,11 +208,17 @@ impl Router {
             let request = Request {
                 request: Some(request::Request::Shard(request)),
             };
-            async move { self.peers.call(node, Lane::Traffic, limit, request).await }
+            async move {
+                self.peers
+                    .call(node, Lane::Traffic, attempt_timeout, request)
+                    .await
+            }
         });
         match reply.await?.response {
-            Some(response::Response::Shard(response)) => response.response.ok_or_else(unexpected),
-            _ => Err(unexpected()),
+            Some(response::Response::Shard(response)) => {
+                response.response.ok_or_else(unexpected_response)
+            }
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -218,11 +226,13 @@ impl Router {
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn spend(&self, shard: ShardId, spend: Charge) -> Result<Duration, Error> {
-        let request = shard_request::Request::Charge(spend);
-        match self.request(shard, request, SPEND_WITHIN).await? {
-            shard_response::Response::Charge(spent) => Ok(Duration::from_micros(spent.wait_us)),
-            _ => Err(unexpected()),
+    pub async fn charge(&self, shard: ShardId, charge: Charge) -> Result<Duration, Error> {
+        let request = shard_request::Request::Charge(charge);
+        match self.request(shard, request, CHARGE_TIMEOUT).await? {
+            shard_response::Response::Charge(response) => {
+                Ok(Duration::from_micros(response.wait_us))
+            }
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -233,28 +243,31 @@ impl Router {
     pub async fn attach(
         &self,
         request: AttachRequest,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(PushStream, AttachResponse), Error> {
         let shard = ShardId(request.shard);
-        let held: Mutex<Option<PushStream>> = Mutex::default();
-        let reply = self.at_leader(shard, within, |node, limit, _| {
+        let stream: Mutex<Option<PushStream>> = Mutex::default();
+        let reply = self.call_leader(shard, timeout, |node, attempt_timeout, _| {
             let request = request.clone();
-            let held = &held;
+            let stream = &stream;
             // Create this before the request is sent: a leader that is elected while the request is on its way must count
             // as news.
-            let news = self.leaders.news(shard, node);
+            let leader_watch = self.leaders.watch_leader(shard, node);
             async move {
                 // Bounded by the windows of `request`: every push needs credit, except the last.
                 let (sink, pushes) = mpsc::unbounded();
-                let (number, response) = self.peers.attach(node, limit, request, sink).await?;
+                let (number, response) = self
+                    .peers
+                    .attach(node, attempt_timeout, request, sink)
+                    .await?;
                 let peers = Arc::clone(&self.peers);
-                *held.lock() = Some(PushStream {
+                *stream.lock() = Some(PushStream {
                     peers,
                     node,
                     number,
                     shard,
                     pushes,
-                    news,
+                    leader_watch,
                 });
                 Ok(Response {
                     response: Some(response::Response::Attach(response)),
@@ -263,62 +276,62 @@ impl Router {
         });
         let response = match reply.await?.response {
             Some(response::Response::Attach(response)) => response,
-            _ => return Err(unexpected()),
+            _ => return Err(unexpected_response()),
         };
-        let attached = held.into_inner().ok_or_else(unexpected)?;
+        let attached = stream.into_inner().ok_or_else(unexpected_response)?;
         Ok((attached, response))
     }
 
     /// Tries nodes until one answers as the leader. `attempt` receives the shard's nodes that cannot be reached from this
     /// node, so that another node can pass the request on to them.
-    async fn at_leader<A>(
+    async fn call_leader<A>(
         &self,
         shard: ShardId,
-        within: Duration,
+        timeout: Duration,
         attempt: impl Fn(NodeId, Duration, Vec<String>) -> A,
     ) -> Result<Response, Error>
     where
         A: Future<Output = Result<Response, peer::Error>>,
     {
-        let deadline = Instant::now() + within;
-        let left = || deadline.saturating_duration_since(Instant::now());
-        let mut search = self.leaders.search(shard);
-        let mut back_off = BACK_OFF_MIN;
-        while !left().is_zero()
+        let deadline = Instant::now() + timeout;
+        let remaining = || deadline.saturating_duration_since(Instant::now());
+        let mut search = self.leaders.begin_search(shard);
+        let mut backoff = BACKOFF_MIN;
+        while !remaining().is_zero()
             && let Some(node) = search.next_node()
         {
-            let mut news = self.leaders.news(shard, node);
+            let mut leader_watch = self.leaders.watch_leader(shard, node);
             let reply = tokio::select! {
-                reply = attempt(node, left(), search.unreachable()) => {
+                reply = attempt(node, remaining(), search.unreachable()) => {
                     if let Err(peer::Error::Unreachable(_) | peer::Error::TimedOut(_)) = &reply {
                         search.skip(node);
                     }
                     reply
                 }
-                () = news.moved() => Err(peer::Error::TimedOut(node)),
-                () = search.no_answer_from(node) => {
+                () = leader_watch.wait_for_move() => Err(peer::Error::TimedOut(node)),
+                () = search.wait_until_unresponsive(node) => {
                     search.skip(node);
                     Err(peer::Error::TimedOut(node))
                 }
             };
-            match judge(shard, node, reply) {
-                Reaction::Answer(response) => {
-                    search.answered(node);
+            match classify_reply(shard, node, reply) {
+                NextAction::Return(response) => {
+                    search.record_response(node);
                     return Ok(response);
                 }
-                Reaction::GiveUp(error) => return Err(error),
-                Reaction::TryAt(leader) => {
-                    if search.follow(node, leader) {
+                NextAction::Fail(error) => return Err(error),
+                NextAction::Redirect(leader) => {
+                    if search.follow_redirect(node, leader) {
                         continue;
                     }
                 }
-                Reaction::TryOther => search.failed(node),
+                NextAction::Retry => search.last_failed(node),
             }
             tokio::select! {
-                () = tokio::time::sleep(back_off.min(left())) => {}
-                () = news.elected() => search.forget_failure(),
+                () = tokio::time::sleep(backoff.min(remaining())) => {}
+                () = leader_watch.wait_for_election() => search.clear_failure(),
             }
-            back_off = (back_off * 2).min(BACK_OFF_MAX);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
         metrics::FORWARDS.of("unavailable").increment(1);
         Err(Error::Unavailable { shard })
@@ -326,7 +339,11 @@ impl Router {
 }
 
 /// What an attempt's answer means for the request.
-fn judge(shard: ShardId, node: NodeId, reply: Result<Response, peer::Error>) -> Reaction {
+fn classify_reply(
+    shard: ShardId,
+    node: NodeId,
+    reply: Result<Response, peer::Error>,
+) -> NextAction {
     let failure = match reply {
         Err(peer::Error::Failed(_, failure)) => failure,
         Ok(Response {
@@ -334,17 +351,17 @@ fn judge(shard: ShardId, node: NodeId, reply: Result<Response, peer::Error>) -> 
         }) => failure,
         Ok(response) => {
             metrics::FORWARDS.of("answered").increment(1);
-            return Reaction::Answer(response);
+            return NextAction::Return(response);
         }
         Err(peer::Error::Overloaded(_)) => {
             metrics::FORWARDS.of("overloaded").increment(1);
-            return Reaction::GiveUp(Error::Overloaded {
+            return NextAction::Fail(Error::Overloaded {
                 retry_after_ms: LINK_OVERLOAD_RETRY_MS,
             });
         }
         Err(_) => {
             metrics::FORWARDS.of("unreachable").increment(1);
-            return Reaction::TryOther;
+            return NextAction::Retry;
         }
     };
     match replica::Error::from(failure) {
@@ -352,24 +369,24 @@ fn judge(shard: ShardId, node: NodeId, reply: Result<Response, peer::Error>) -> 
             leader: Some(leader),
         } if leader != node => {
             metrics::FORWARDS.of("moved").increment(1);
-            Reaction::TryAt(leader)
+            NextAction::Redirect(leader)
         }
         replica::Error::Overloaded { retry_after_ms } => {
             metrics::FORWARDS.of("overloaded").increment(1);
-            Reaction::GiveUp(Error::Overloaded { retry_after_ms })
+            NextAction::Fail(Error::Overloaded { retry_after_ms })
         }
-        replica::Error::DiskLow => Reaction::GiveUp(Error::DiskLow),
+        replica::Error::DiskLow => NextAction::Fail(Error::DiskLow),
         replica::Error::Internal(message) => {
             tracing::warn!(%shard, %node, message, "a node failed to perform a request");
             metrics::FORWARDS.of("failed").increment(1);
-            Reaction::TryOther
+            NextAction::Retry
         }
         replica::Error::NotLeader { .. }
         | replica::Error::NoReplica
         | replica::Error::Unknown
         | replica::Error::Stopping => {
             metrics::FORWARDS.of("retried").increment(1);
-            Reaction::TryOther
+            NextAction::Retry
         }
     }
 }
@@ -377,13 +394,13 @@ fn judge(shard: ShardId, node: NodeId, reply: Result<Response, peer::Error>) -> 
 /// Back-off for callers when the link to the leader is full, milliseconds.
 const LINK_OVERLOAD_RETRY_MS: u64 = 50;
 
-enum Reaction {
-    Answer(Response),
-    GiveUp(Error),
-    TryAt(NodeId),
-    TryOther,
+enum NextAction {
+    Return(Response),
+    Fail(Error),
+    Redirect(NodeId),
+    Retry,
 }
 
-fn unexpected() -> Error {
+fn unexpected_response() -> Error {
     Error::Internal("a node's answer does not fit the request".to_owned())
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_base::types::ShardId;
 use roost_base::{failpoints, metrics};
 use roost_proto::storage::{
@@ -31,9 +31,9 @@ const ROWS_BYTES_MAX: u64 = 32 * 1024;
 /// The same for copies of messages, as for a batch of new messages.
 const COPIES_BYTES_MAX: u64 = 512 * 1024;
 /// How long one attempt to reach the destination may take.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// First and longest wait after a failed attempt.
-const BACK_OFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
 /// So many delivered rows are removed at once. Fewer rows [linger](Linger), so that one command removes several. If the leader
 /// changes before, the next leader sends the rows again, and the destination skips them.
@@ -43,21 +43,21 @@ type Route = (ShardId, ShardId);
 
 /// Runs until it is dropped: one task for each pair that has rows.
 pub async fn run(router: Arc<Router>) {
-    let pumps = Arc::new(Pumps::default());
+    let relays = Arc::new(Relays::default());
     loop {
-        let pair = router.replicas.outbox.next().await;
-        let Some(signalled) = pumps.begin(pair) else {
+        let route = router.replicas.outbox.next().await;
+        let Some(signal) = relays.start_or_wake(route) else {
             continue;
         };
-        let (router, pumps) = (Arc::clone(&router), Arc::clone(&pumps));
+        let (router, relays) = (Arc::clone(&router), Arc::clone(&relays));
         let context = Arc::clone(&router.context);
         context.spawn(async move {
             loop {
-                if let Some(replica) = router.replicas.get(pair.0) {
-                    let pump = Pump::new(&router, &replica, pair.1);
-                    pump.run(&signalled).await;
+                if let Some(replica) = router.replicas.get(route.0) {
+                    let relay = OutboxRelay::new(&router, &replica, route.1);
+                    relay.run(&signal).await;
                 }
-                if pumps.end(pair) {
+                if relays.try_finish(route) {
                     break;
                 }
             }
@@ -68,116 +68,116 @@ pub async fn run(router: Arc<Router>) {
 /// The running pumps, and the signal that tells each pump of new rows. Bounded by twice the number of shards led here
 /// times the number of all shards.
 #[derive(Default)]
-struct Pumps(Mutex<BTreeMap<Route, Arc<Signal>>>);
+struct Relays(Mutex<BTreeMap<Route, Arc<WakeSignal>>>);
 
 #[derive(Default)]
-struct Signal {
-    again: AtomicBool,
-    notice: Notify,
+struct WakeSignal {
+    raised: AtomicBool,
+    notify: Notify,
 }
 
-impl Pumps {
+impl Relays {
     /// The signal for a new pump, if the pair has none yet. Otherwise the running pump is signalled.
-    fn begin(&self, pair: Route) -> Option<Arc<Signal>> {
+    fn start_or_wake(&self, route: Route) -> Option<Arc<WakeSignal>> {
         let mut running = self.0.lock();
-        if let Some(signalled) = running.get(&pair) {
-            signalled.again.store(true, Ordering::Relaxed);
-            signalled.notice.notify_one();
+        if let Some(signal) = running.get(&route) {
+            signal.raised.store(true, Ordering::Relaxed);
+            signal.notify.notify_one();
             return None;
         }
-        let signalled = Arc::<Signal>::default();
-        running.insert(pair, Arc::clone(&signalled));
-        count(&running);
-        Some(signalled)
+        let signal = Arc::<WakeSignal>::default();
+        running.insert(route, Arc::clone(&signal));
+        update_gauge(&running);
+        Some(signal)
     }
 
     /// True if the pump may end; false if it was signalled and must look for rows again.
-    fn end(&self, pair: Route) -> bool {
+    fn try_finish(&self, route: Route) -> bool {
         let mut running = self.0.lock();
-        let again = running.get(&pair);
-        let again = again.is_some_and(|signalled| signalled.again.swap(false, Ordering::Relaxed));
-        if !again {
-            running.remove(&pair);
-            count(&running);
+        let raised = running.get(&route);
+        let raised = raised.is_some_and(|signal| signal.raised.swap(false, Ordering::Relaxed));
+        if !raised {
+            running.remove(&route);
+            update_gauge(&running);
         }
-        !again
+        !raised
     }
 }
 
-fn count(running: &BTreeMap<Route, Arc<Signal>>) {
-    metrics::RUNNING_PUMPS.handle().set(running.len() as f64);
+fn update_gauge(running: &BTreeMap<Route, Arc<WakeSignal>>) {
+    metrics::OUTBOX_RELAYS.handle().set(running.len() as f64);
 }
 
 /// Sends the rows of one outbox to their destination.
-struct Pump<'a> {
+struct OutboxRelay<'a> {
     router: &'a Router,
     replica: &'a Replica,
     /// The destination, as the outbox names it.
     destination: ShardId,
     /// The number of the last row that the destination has committed.
-    arrived: u64,
+    committed: u64,
     /// The number of the last row that has been removed at the source.
     trimmed: u64,
     /// Started when the destination has committed the first row that has not been removed yet.
     linger: Linger,
 }
 
-impl<'a> Pump<'a> {
+impl<'a> OutboxRelay<'a> {
     fn new(router: &'a Router, replica: &'a Replica, destination: ShardId) -> Self {
         Self {
             router,
             replica,
             destination,
-            arrived: 0,
+            committed: 0,
             trimmed: 0,
-            linger: Linger::over(),
+            linger: Linger::elapsed(),
         }
     }
 
     /// Sends rows until none is left, or until this node no longer leads the source. The next leader finds the remaining
     /// rows.
-    async fn run(mut self, signalled: &Signal) {
-        let mut back_off = BACK_OFF.0;
-        while self.replica.group().lead().borrow().role == crate::raft::Role::Leader {
-            match self.step(signalled).await {
-                Ok(true) => back_off = BACK_OFF.0,
+    async fn run(mut self, signal: &WakeSignal) {
+        let mut backoff = BACKOFF_RANGE.0;
+        while self.replica.group().leader_info().borrow().role == crate::raft::Role::Leader {
+            match self.step(signal).await {
+                Ok(true) => backoff = BACKOFF_RANGE.0,
                 Ok(false) => return,
                 Err(error) => {
                     let source = self.replica.shard();
                     tracing::debug!(%source, destination = %self.destination, %error, "cannot send outbox rows");
                     metrics::OUTBOX_RETRIES.handle().increment(1);
-                    tokio::time::sleep(back_off).await;
-                    back_off = (back_off * 2).min(BACK_OFF.1);
+                    tokio::time::sleep(backoff).await;
+                    backoff = (backoff * 2).min(BACKOFF_RANGE.1);
                 }
             }
         }
     }
 
     /// Sends one batch, or removes delivered rows; false if there was nothing to do.
-    async fn step(&mut self, signalled: &Signal) -> Result<bool, Error> {
-        let waiting = self.arrived - self.trimmed;
-        if waiting >= TRIM_ROWS || (waiting > 0 && self.linger.is_over()) {
-            if !self.replica.holds_outboxes() {
+    async fn step(&mut self, signal: &WakeSignal) -> Result<bool, Error> {
+        let untrimmed = self.committed - self.trimmed;
+        if untrimmed >= TRIM_ROWS || (untrimmed > 0 && self.linger.is_elapsed()) {
+            if !self.replica.is_outbox_trim_paused() {
                 self.trim().await?;
                 return Ok(true);
             }
             // A backup needs the rows for a moment longer.
             self.linger.restart();
         }
-        if self.carry().await? {
+        if self.forward().await? {
             return Ok(true);
         }
-        if waiting == 0 {
+        if untrimmed == 0 {
             return Ok(false);
         }
         // New rows end this delay early.
-        drop(tokio::time::timeout_at(self.linger.until(), signalled.notice.notified()).await);
+        drop(tokio::time::timeout_at(self.linger.deadline(), signal.notify.notified()).await);
         Ok(true)
     }
 
     /// Sends one batch; false if there were no rows.
-    async fn carry(&mut self) -> Result<bool, Error> {
-        let rows = self.rows()?;
+    async fn forward(&mut self) -> Result<bool, Error> {
+        let rows = self.next_rows()?;
         if rows.is_empty() {
             return Ok(false);
         }
@@ -185,8 +185,8 @@ impl<'a> Pump<'a> {
             number,
             item: Some(item),
         });
-        let source = if self.destination.is_for_copies() {
-            self.replica.shard().copies()
+        let source = if self.destination.is_copy_outbox() {
+            self.replica.shard().copy_outbox()
         } else {
             self.replica.shard()
         };
@@ -194,10 +194,10 @@ impl<'a> Pump<'a> {
             source: source.0,
             items: items.collect(),
         };
-        if failpoints::on(Break::OutboxTrimmed) {
-            return self.forget(inbound).await;
+        if failpoints::on(Failpoint::OutboxTrimmed) {
+            return self.forward_unconfirmed(inbound).await;
         }
-        let proposed = self.propose(inbound, ATTEMPT);
+        let proposed = self.propose(inbound, ATTEMPT_TIMEOUT);
         let Some(outcome::Outcome::Inbound(response)) = proposed.await?.outcome else {
             return Err(Error::Internal(
                 "the destination rejected outbox rows".to_owned(),
@@ -206,39 +206,39 @@ impl<'a> Pump<'a> {
         metrics::DROPPED_OUTBOX_ROWS
             .handle()
             .increment(response.dropped);
-        if self.arrived == self.trimmed {
+        if self.committed == self.trimmed {
             self.linger.restart();
         }
-        self.arrived = self.arrived.max(response.number);
+        self.committed = self.committed.max(response.number);
         Ok(true)
     }
 
     /// The next rows that the destination has not committed yet.
-    fn rows(&mut self) -> Result<Vec<(u64, OutboxItem)>, Error> {
-        let damaged = |error: roost_state::storage::Error| Error::Internal(error.to_string());
+    fn next_rows(&mut self) -> Result<Vec<(u64, OutboxItem)>, Error> {
+        let to_internal = |error: roost_state::storage::Error| Error::Internal(error.to_string());
         let view = self.replica.view();
         let reader = crate::replica::reader(&view);
-        if self.arrived == 0 {
+        if self.committed == 0 {
             // Start reading after the removed rows: they cost a reader as much as existing rows.
-            let head = reader.outbox_head(self.destination).map_err(damaged)?;
+            let head = reader.outbox_head(self.destination).map_err(to_internal)?;
             self.trimmed = head.trimmed_number;
-            self.arrived = self.trimmed;
+            self.committed = self.trimmed;
         }
-        let bytes_max = if self.destination.is_for_copies() {
+        let bytes_max = if self.destination.is_copy_outbox() {
             COPIES_BYTES_MAX
         } else {
             ROWS_BYTES_MAX
         };
         reader
-            .outbox(self.destination, self.arrived + 1, ROWS_MAX, bytes_max)
-            .map_err(damaged)
+            .outbox(self.destination, self.committed + 1, ROWS_MAX, bytes_max)
+            .map_err(to_internal)
     }
 
     /// Removes the rows that the destination has committed.
     async fn trim(&mut self) -> Result<(), Error> {
         let trim = OutboxTrim {
             destination: self.destination.0,
-            number: self.arrived,
+            number: self.committed,
         };
         let trim = encode_lingering(command::Command::OutboxTrim(trim));
         loop {
@@ -251,26 +251,26 @@ impl<'a> Pump<'a> {
                 break;
             }
         }
-        self.trimmed = self.arrived;
+        self.trimmed = self.committed;
         Ok(())
     }
 
-    /// For [`Break::OutboxTrimmed`]: rows count as delivered as soon as they are sent.
-    async fn forget(&mut self, inbound: Inbound) -> Result<bool, Error> {
-        self.arrived = inbound
+    /// For [`Failpoint::OutboxTrimmed`]: rows count as delivered as soon as they are sent.
+    async fn forward_unconfirmed(&mut self, inbound: Inbound) -> Result<bool, Error> {
+        self.committed = inbound
             .items
             .last()
-            .map_or(self.arrived, |item| item.number);
+            .map_or(self.committed, |item| item.number);
         drop(self.propose(inbound, Duration::from_millis(10)).await);
         self.trim().await?;
         Ok(true)
     }
 
-    async fn propose(&self, inbound: Inbound, within: Duration) -> Result<Outcome, Error> {
+    async fn propose(&self, inbound: Inbound, timeout: Duration) -> Result<Outcome, Error> {
         let inbound = encode_lingering(command::Command::Inbound(inbound));
         let proposed =
             self.router
-                .propose_encoded(ShardId::of_outbox(self.destination), inbound, within);
+                .propose_encoded(ShardId::of_outbox(self.destination), inbound, timeout);
         proposed.await
     }
 }

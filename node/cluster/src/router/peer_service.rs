@@ -10,8 +10,8 @@ use roost_base::metrics;
 use roost_base::metrics::Exposition;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_proto::peer::media_request::Step;
-use roost_proto::peer::request::Request as Ask;
-use roost_proto::peer::response::Response as Answer;
+use roost_proto::peer::request::Request as PeerRequest;
+use roost_proto::peer::response::Response as PeerResponse;
 use roost_proto::peer::{
     AttachRequest, ClockResponse, Detach, Grant, MediaRequest, Request, Response, ShardRequest,
     StatusResponse, TransferLeaderResponse,
@@ -21,10 +21,10 @@ use super::Router;
 use crate::blobs;
 use crate::context::NodeContext;
 use crate::peer::{Lane, LinkId, LinkPushes, Peers, Service};
-use crate::replica::{Error, Replicas, Target};
+use crate::replica::{DeliveryTarget, Error, Replicas};
 
 /// Time-out of a request that this node makes to a leader on behalf of another node.
-const RELAY_MAX: Duration = Duration::from_secs(3);
+const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The service behind the peer listener. Calls of this node to itself use it, too.
 pub struct PeerService(pub Arc<Router>);
@@ -34,47 +34,53 @@ impl Service for PeerService {
         let (router, context) = (&*self.0, &*self.0.context);
         let replicas = Arc::clone(&router.replicas);
         match request.request {
-            Some(Ask::Raft(raft)) => {
-                answer(async move { replicas.raft(raft).await.map(Answer::Raft) }).boxed()
+            Some(PeerRequest::Raft(raft)) => {
+                respond(async move { replicas.handle_raft(raft).await.map(PeerResponse::Raft) })
+                    .boxed()
             }
-            Some(Ask::Heartbeats(heartbeats)) => {
-                answer(async move { Ok(Answer::Heartbeats(replicas.hear(&heartbeats))) }).boxed()
-            }
-            // Another node cannot reach the leader and asks for help. This node's own requests are not relayed here.
-            Some(Ask::Shard(shard)) if !shard.unreachable.is_empty() && from != context.me => {
-                let peers = Arc::clone(&router.peers);
-                answer(async move { relay(&*peers, &replicas, shard).await }).boxed()
-            }
-            Some(Ask::Shard(shard)) => {
-                answer(async move { handle(&replicas, shard).await }).boxed()
-            }
-            // The asking leader may not know yet that this node is stopping. Leadership would have to move again at once.
-            Some(Ask::TransferLeader(_)) if context.health.is_stopping() => {
-                answer(async { Err(Error::NoReplica) }).boxed()
-            }
-            Some(Ask::TransferLeader(hand_over)) => answer(async move {
-                replicas.elect(ReplicaId(hand_over.replica)).await?;
-                Ok(Answer::TransferLeader(TransferLeaderResponse {}))
+            Some(PeerRequest::Heartbeats(heartbeats)) => respond(async move {
+                Ok(PeerResponse::Heartbeats(
+                    replicas.handle_heartbeats(&heartbeats),
+                ))
             })
             .boxed(),
-            Some(Ask::Clock(_)) => {
-                let sync = context.syncer.stats().usual;
+            // Another node cannot reach the leader and asks for help. This node's own requests are not relayed here.
+            Some(PeerRequest::Shard(shard))
+                if !shard.unreachable.is_empty() && from != context.node_id =>
+            {
+                let peers = Arc::clone(&router.peers);
+                respond(async move { relay(&*peers, &replicas, shard).await }).boxed()
+            }
+            Some(PeerRequest::Shard(shard)) => {
+                respond(async move { handle(&replicas, shard).await }).boxed()
+            }
+            // The asking leader may not know yet that this node is stopping. Leadership would have to move again at once.
+            Some(PeerRequest::TransferLeader(_)) if context.health.is_stopping() => {
+                respond(async { Err(Error::NoReplica) }).boxed()
+            }
+            Some(PeerRequest::TransferLeader(transfer)) => respond(async move {
+                replicas.start_election(ReplicaId(transfer.replica)).await?;
+                Ok(PeerResponse::TransferLeader(TransferLeaderResponse {}))
+            })
+            .boxed(),
+            Some(PeerRequest::Clock(_)) => {
+                let sync_latency = context.syncer.stats().median_latency;
                 let clock = ClockResponse {
-                    wall_ms: (context.wall)(),
+                    wall_ms: (context.wall_clock)(),
                     disk_low: context.health.disk_low(),
                     leaving: context.health.is_stopping(),
-                    sync_count: Some(context.ages.now()),
-                    sync_us: sync.as_micros() as u64,
-                    disk_slow: replicas.vitals.is_slow(sync),
+                    sync_count: Some(context.sync_counts.current()),
+                    sync_us: sync_latency.as_micros() as u64,
+                    disk_slow: replicas.peer_health.is_disk_slow(sync_latency),
                     has_files: context.blobs.has_files(),
                     sessions: router
                         .readiness()
                         .is_ok()
                         .then(|| context.health.sessions()),
                 };
-                answer(async move { Ok(Answer::Clock(clock)) }).boxed()
+                respond(async move { Ok(PeerResponse::Clock(clock)) }).boxed()
             }
-            Some(Ask::Status(_)) => {
+            Some(PeerRequest::Status(_)) => {
                 let status = StatusResponse {
                     ready: router.readiness().is_ok(),
                     replicas: replicas.status(),
@@ -82,24 +88,30 @@ impl Service for PeerService {
                     load: context.metrics.as_ref().map(Exposition::load),
                     has_files: context.blobs.has_files(),
                 };
-                answer(async move { Ok(Answer::Status(status)) }).boxed()
+                respond(async move { Ok(PeerResponse::Status(status)) }).boxed()
             }
-            Some(Ask::Media(media)) => {
+            Some(PeerRequest::Media(media)) => {
                 let context = Arc::clone(&router.context);
-                answer(async move { handle_file(&context, media).await }).boxed()
+                respond(async move { handle_file(&context, media).await }).boxed()
             }
-            Some(Ask::Recover(request)) => {
+            Some(PeerRequest::Recover(request)) => {
                 let router = Arc::clone(&self.0);
-                answer(async move { router.recover(&request).await.map(Answer::Recover) }).boxed()
-            }
-            Some(Ask::ReadSnapshotChunk(read)) => {
-                answer(async move { replicas.read_frozen(read).await.map(Answer::SnapshotChunk) })
+                respond(async move { router.recover(&request).await.map(PeerResponse::Recover) })
                     .boxed()
             }
-            Some(Ask::ReadChecksum(read)) => {
-                answer(async move { replicas.checksum(read).map(Answer::Checksum) }).boxed()
+            Some(PeerRequest::ReadSnapshotChunk(read)) => respond(async move {
+                replicas
+                    .read_snapshot_chunk(read)
+                    .await
+                    .map(PeerResponse::SnapshotChunk)
+            })
+            .boxed(),
+            Some(PeerRequest::ReadChecksum(read)) => {
+                respond(async move { replicas.checksum(read).map(PeerResponse::Checksum) }).boxed()
             }
-            Some(Ask::Attach(_)) | None => answer(async { Err(unknown_request()) }).boxed(),
+            Some(PeerRequest::Attach(_)) | None => {
+                respond(async { Err(unknown_request()) }).boxed()
+            }
         }
     }
 
@@ -111,11 +123,11 @@ impl Service for PeerService {
         request: AttachRequest,
     ) -> BoxFuture<'static, Response> {
         let replicas = Arc::clone(&self.0.replicas);
-        answer(async move {
+        respond(async move {
             replicas
-                .attach(request, Target { link, pushes })
+                .attach(request, DeliveryTarget { link, pushes })
                 .await
-                .map(Answer::Attach)
+                .map(PeerResponse::Attach)
         })
         .boxed()
     }
@@ -129,22 +141,22 @@ impl Service for PeerService {
     }
 
     fn link_closed(&self, link: LinkId) {
-        self.0.replicas.link_closed(link);
+        self.0.replicas.handle_link_closed(link);
     }
 }
 
-async fn handle(replicas: &Replicas, shard: ShardRequest) -> Result<Answer, Error> {
+async fn handle(replicas: &Replicas, shard: ShardRequest) -> Result<PeerResponse, Error> {
     let request = shard.request.ok_or_else(unknown_request)?;
     let response = replicas.handle(ShardId(shard.shard), request).await?;
-    Ok(Answer::Shard(response))
+    Ok(PeerResponse::Shard(response))
 }
 
-async fn handle_file(context: &NodeContext, request: MediaRequest) -> Result<Answer, Error> {
-    if matches!(request.step, Some(Step::Write(_))) && context.health.files_low() {
+async fn handle_file(context: &NodeContext, request: MediaRequest) -> Result<PeerResponse, Error> {
+    if matches!(request.step, Some(Step::Write(_))) && context.health.file_space_low() {
         return Err(Error::DiskLow);
     }
-    let done = blobs::answer(&context.blobs, request).await;
-    done.map(Answer::Media).map_err(|error| {
+    let result = blobs::handle_request(&context.blobs, request).await;
+    result.map(PeerResponse::Media).map_err(|error| {
         tracing::warn!(%error, "a user's file cannot be read or written");
         Error::Internal(format!("a file: {error}"))
     })
@@ -155,7 +167,7 @@ async fn relay(
     peers: &dyn Peers,
     replicas: &Replicas,
     mut shard: ShardRequest,
-) -> Result<Answer, Error> {
+) -> Result<PeerResponse, Error> {
     let unreachable = std::mem::take(&mut shard.unreachable);
     let leader = match handle(replicas, shard.clone()).await {
         Err(Error::NotLeader {
@@ -164,13 +176,13 @@ async fn relay(
         response => return response,
     };
     metrics::FORWARDS.of("relayed").increment(1);
-    let known = replicas.get(ShardId(shard.shard));
-    let mut leaders = known.ok_or(Error::NoReplica)?.leader();
+    let replica = replicas.get(ShardId(shard.shard));
+    let mut leaders = replica.ok_or(Error::NoReplica)?.leader();
     let request = Request {
-        request: Some(Ask::Shard(shard)),
+        request: Some(PeerRequest::Shard(shard)),
     };
     let response = tokio::select! {
-        response = peers.call(leader, Lane::Traffic, RELAY_MAX, request) => response.ok(),
+        response = peers.call(leader, Lane::Traffic, RELAY_TIMEOUT, request) => response.ok(),
         Ok(_) = leaders.wait_for(|next| next.is_some_and(|next| next != leader)) => None,
     };
     // Without an answer, the fate of the request is unknown.
@@ -180,9 +192,11 @@ async fn relay(
 }
 
 /// Not an `async fn`: that would store the awaited future twice, and there is one such future for every call.
-fn answer(answered: impl Future<Output = Result<Answer, Error>>) -> impl Future<Output = Response> {
-    answered.map(|response| Response {
-        response: Some(response.unwrap_or_else(|error| Answer::Failure(error.into()))),
+fn respond(
+    result: impl Future<Output = Result<PeerResponse, Error>>,
+) -> impl Future<Output = Response> {
+    result.map(|response| Response {
+        response: Some(response.unwrap_or_else(|error| PeerResponse::Failure(error.into()))),
     })
 }
 

@@ -7,12 +7,12 @@ use futures::channel::mpsc;
 use roost_base::types::{NodeId, ShardId};
 use roost_proto::peer::{Detach, Grant, Push};
 
-use super::leader_cache::News;
+use super::leader_cache::LeaderWatch;
 use crate::peer::{AttachmentId, Peers};
 
 /// Room that a session grants for pushes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Allowance {
+pub struct Credits {
     /// Entries of the session's queue.
     pub entries: u32,
     /// Bytes of their bodies.
@@ -28,7 +28,7 @@ pub struct PushStream {
     pub(super) number: AttachmentId,
     pub(super) shard: ShardId,
     pub(super) pushes: mpsc::UnboundedReceiver<Push>,
-    pub(super) news: News,
+    pub(super) leader_watch: LeaderWatch,
 }
 
 impl PushStream {
@@ -38,18 +38,18 @@ impl PushStream {
         tokio::select! {
             biased;
             push = self.pushes.next() => push,
-            () = self.news.moved() => None,
+            () = self.leader_watch.wait_for_move() => None,
         }
     }
 
     /// Grants more room for pushes.
-    pub fn grant(&self, room: Allowance) {
+    pub fn grant(&self, credits: Credits) {
         let grant = Grant {
             attachment: self.number.0,
-            entries: room.entries,
-            bytes: room.bytes,
+            entries: credits.entries,
+            bytes: credits.bytes,
             shard: self.shard.0,
-            notices: room.notices,
+            notices: credits.notices,
         };
         self.peers.grant(self.node, grant);
     }

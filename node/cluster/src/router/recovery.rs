@@ -10,7 +10,7 @@ use super::{Error, Router};
 use crate::replica;
 
 /// Time limit for the meta shard to record a recovery. Without an answer, the node reports it again later.
-const RECORD_WITHIN: Duration = Duration::from_secs(1);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Router {
     pub(super) async fn recover(
@@ -21,12 +21,12 @@ impl Router {
         let lost = request.lost.iter().filter_map(|id| NodeId::parse(id).ok());
         let lost: Vec<NodeId> = lost.collect();
         if request.dry_run {
-            return self.replicas.survey(shard, &lost).await;
+            return self.replicas.preview_recovery(shard, &lost).await;
         }
         let recovered = self.replicas.recover(shard, lost).await?;
         if let Some(replica) = recovered
             && let Err(error) = self
-                .tell_replicas(shard, &[(replica, self.context.me)])
+                .report_replicas(shard, &[(replica, self.context.node_id)])
                 .await
         {
             tracing::warn!(%shard, %error, "the recovery of a shard is not recorded yet");
@@ -41,7 +41,7 @@ impl Router {
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn tell_replicas(
+    pub async fn report_replicas(
         &self,
         shard: ShardId,
         replicas: &[(ReplicaId, NodeId)],
@@ -54,7 +54,7 @@ impl Router {
             shard: shard.0,
             replicas: replicas.collect(),
         });
-        let recorded = self.propose(ShardId::META, recovered, RECORD_WITHIN);
+        let recorded = self.propose(ShardId::META, recovered, RECORD_TIMEOUT);
         recorded.await.map(drop)
     }
 }

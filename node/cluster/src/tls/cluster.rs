@@ -28,17 +28,17 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 use webpki::EndEntityCert;
 
+use super::crypto_provider;
 use super::development::LOOPBACK;
-use super::provider;
 
 /// The only protocol between nodes.
 const HTTP2: &[u8] = b"h2";
 /// Salt and purpose of the key derivation (RFC 5869). Nodes with other values do not trust each other.
 const SALT: &[u8] = b"roost cluster token";
-const PURPOSE: &[u8] = b"certificate authority";
+const CA_PURPOSE: &[u8] = b"certificate authority";
 const LOCAL_PURPOSE: &[u8] = b"local clients";
 /// The DER encoding of an Ed25519 key (RFC 8410) up to its 32 secret bytes.
-const ED25519_KEY: [u8; 16] = [
+const ED25519_KEY_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 /// A name that every node's certificate has, besides the node's id.
@@ -57,7 +57,7 @@ pub enum Error {
 
 /// The settings of one node's connections with other nodes. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Trust {
+pub struct ClusterTls {
     /// For connections that other nodes open. [`peer`] tells which node has connected.
     pub server: Arc<ServerConfig>,
     /// For connections to other nodes. [`name`] gives the name to connect to.
@@ -67,23 +67,23 @@ pub struct Trust {
     pub local: Arc<ServerConfig>,
 }
 
-impl Trust {
+impl ClusterTls {
     /// Issues a certificate for node `me` with the first token. Certificates of all `tokens` are accepted. Without any
     /// token the node draws one, so that no other node can connect.
     ///
     /// # Errors
     /// See [`Error`].
     pub fn issue(tokens: &[Token], me: NodeId) -> Result<Self, Error> {
-        let drawn = [Token::draw()];
+        let generated = [Token::generate()];
         let tokens = match tokens {
-            [] => &drawn[..],
+            [] => &generated[..],
             tokens => tokens,
         };
         let identity = Identity::issue(tokens, me)?;
         Ok(Self {
-            server: Arc::new(identity.server()?),
-            client: Arc::new(identity.client()?),
-            local: Arc::new(local(&tokens[0])?),
+            server: Arc::new(identity.server_config()?),
+            client: Arc::new(identity.client_config()?),
+            local: Arc::new(local_config(&tokens[0])?),
         })
     }
 }
@@ -91,14 +91,14 @@ impl Trust {
 /// The name that the called node's certificate must have. `None` accepts every node of the cluster, for a caller that does
 /// not know yet which node listens at an address.
 #[must_use]
-pub fn name(wanted: Option<NodeId>) -> ServerName<'static> {
-    let name = wanted.map_or_else(|| ANY_NODE.to_owned(), |node| node.to_string());
+pub fn server_name(expected: Option<NodeId>) -> ServerName<'static> {
+    let name = expected.map_or_else(|| ANY_NODE.to_owned(), |node| node.to_string());
     ServerName::try_from(name).expect("hexadecimal digits and dashes are a DNS name")
 }
 
 /// The node at the other end of a connection, after the handshake.
 #[must_use]
-pub fn peer(connection: &CommonState) -> Option<NodeId> {
+pub fn peer_id(connection: &CommonState) -> Option<NodeId> {
     let certificate = connection.peer_certificates()?.first()?;
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let mut names = certificate.valid_dns_names();
@@ -109,7 +109,7 @@ pub fn peer(connection: &CommonState) -> Option<NodeId> {
 struct Identity {
     /// The authorities of all accepted tokens.
     authorities: RootCertStore,
-    chain: Vec<CertificateDer<'static>>,
+    cert_chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 }
 
@@ -126,30 +126,30 @@ impl Identity {
         let certificate = parameters("Roost node", names)?.signed_by(&key, &issuer)?;
         Ok(Self {
             authorities,
-            chain: vec![certificate.der().clone()],
+            cert_chain: vec![certificate.der().clone()],
             key: key.into(),
         })
     }
 
-    fn server(&self) -> Result<ServerConfig, Error> {
+    fn server_config(&self) -> Result<ServerConfig, Error> {
         let authorities = Arc::new(self.authorities.clone());
-        let verifier = WebPkiClientVerifier::builder_with_provider(authorities, provider());
+        let verifier = WebPkiClientVerifier::builder_with_provider(authorities, crypto_provider());
         let verifier = verifier.build().expect("there is an authority");
-        let mut config = ServerConfig::builder_with_provider(provider())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(self.chain.clone(), self.key.clone_key())?;
+            .with_single_cert(self.cert_chain.clone(), self.key.clone_key())?;
         config.alpn_protocols = vec![HTTP2.to_vec()];
         config.send_tls13_tickets = 0;
         config.key_log = failpoints::key_log();
         Ok(config)
     }
 
-    fn client(&self) -> Result<ClientConfig, Error> {
-        let mut config = ClientConfig::builder_with_provider(provider())
+    fn client_config(&self) -> Result<ClientConfig, Error> {
+        let mut config = ClientConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(self.authorities.clone())
-            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())?;
+            .with_client_auth_cert(self.cert_chain.clone(), self.key.clone_key())?;
         config.alpn_protocols = vec![HTTP2.to_vec()];
         config.resumption = Resumption::disabled();
         Ok(config)
@@ -157,10 +157,10 @@ impl Identity {
 }
 
 /// The settings of [`Trust::local`].
-fn local(token: &Token) -> Result<ServerConfig, Error> {
-    let key = derive(token, LOCAL_PURPOSE)?;
+fn local_config(token: &Token) -> Result<ServerConfig, Error> {
+    let key = derive_key_pair(token, LOCAL_PURPOSE)?;
     let certificate = parameters("Roost", LOOPBACK.map(str::to_owned))?.self_signed(&key)?;
-    let config = ServerConfig::builder_with_provider(provider())
+    let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&TLS12, &TLS13])?
         .with_no_client_auth()
         .with_single_cert(vec![certificate.der().clone()], key.into())?;
@@ -169,23 +169,23 @@ fn local(token: &Token) -> Result<ServerConfig, Error> {
 
 /// The certificate authority of a token.
 fn authority(token: &Token) -> Result<CertifiedIssuer<'static, KeyPair>, Error> {
-    let key = derive(token, PURPOSE)?;
+    let key = derive_key_pair(token, CA_PURPOSE)?;
     let mut parameters = parameters("Roost cluster", [])?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     Ok(CertifiedIssuer::self_signed(parameters, key)?)
 }
 
 /// What all keys of a token are derived from.
-pub(super) fn secret(token: &Token) -> Prk {
+pub(super) fn root_secret(token: &Token) -> Prk {
     Salt::new(HKDF_SHA256, SALT).extract(token.reveal().as_bytes())
 }
 
 /// The key pair of a token for this purpose.
-fn derive(token: &Token, purpose: &[u8]) -> Result<KeyPair, Error> {
+fn derive_key_pair(token: &Token, purpose: &[u8]) -> Result<KeyPair, Error> {
     let mut key = [0; 48];
-    let (head, secret) = key.split_at_mut(ED25519_KEY.len());
-    head.copy_from_slice(&ED25519_KEY);
-    self::secret(token)
+    let (head, secret) = key.split_at_mut(ED25519_KEY_PREFIX.len());
+    head.copy_from_slice(&ED25519_KEY_PREFIX);
+    self::root_secret(token)
         .expand(&[purpose], HKDF_SHA256)
         .and_then(|derived| derived.fill(secret))
         .expect("SHA-256 gives 32 bytes");
@@ -228,24 +228,26 @@ mod tests {
 
     /// Alice connects to `wanted` and reaches Bob.
     async fn connect(
-        of_alice: &[Token],
-        of_bob: &[Token],
-        wanted: Option<NodeId>,
+        alice_tokens: &[Token],
+        bob_tokens: &[Token],
+        expected: Option<NodeId>,
     ) -> Result<(), TlsError> {
-        let server = Trust::issue(of_bob, bob()).expect("issued").server;
-        let client = Trust::issue(of_alice, alice()).expect("issued").client;
-        let (client, server) = handshake(client, server, name(wanted)).await?;
-        assert_eq!(peer(&client), Some(bob()));
-        assert_eq!(peer(&server), Some(alice()));
+        let server = ClusterTls::issue(bob_tokens, bob()).expect("issued").server;
+        let client = ClusterTls::issue(alice_tokens, alice())
+            .expect("issued")
+            .client;
+        let (client, server) = handshake(client, server, server_name(expected)).await?;
+        assert_eq!(peer_id(&client), Some(bob()));
+        assert_eq!(peer_id(&server), Some(alice()));
         assert_eq!(server.alpn_protocol(), Some(HTTP2));
         Ok(())
     }
 
     #[tokio::test]
-    async fn nodes_of_one_cluster_know_each_other() {
+    async fn nodes_with_same_token_authenticate_each_other() {
         let token = tokens(["secret"]);
-        for wanted in [Some(bob()), None] {
-            assert_eq!(connect(&token, &token, wanted).await, Ok(()));
+        for expected in [Some(bob()), None] {
+            assert_eq!(connect(&token, &token, expected).await, Ok(()));
         }
         let other = connect(&token, &token, Some(alice())).await;
         assert!(
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_token_is_rejected() {
+    async fn rejects_different_token() {
         let (ours, other) = (tokens(["secret"]), tokens(["guess"]));
         let rejected = connect(&other, &ours, Some(bob())).await;
         assert!(
@@ -267,22 +269,22 @@ mod tests {
 
     /// The caller trusts the server, so only the server can reject.
     #[tokio::test]
-    async fn the_server_rejects_a_stranger() {
+    async fn server_rejects_untrusted_client() {
         let ours = tokens(["secret"]);
-        let server = Trust::issue(&ours, bob()).expect("issued").server;
-        let trusting = || {
+        let server = ClusterTls::issue(&ours, bob()).expect("issued").server;
+        let trusting_client = || {
             let ours = Identity::issue(&ours, alice()).expect("tokens");
             client(&TLS13).with_root_certificates(ours.authorities)
         };
         let guessed = Identity::issue(&tokens(["guess"]), alice()).expect("tokens");
         let (own, own_key) = self_signed(alice().to_string());
         for client in [
-            trusting().with_client_auth_cert(guessed.chain, guessed.key),
-            trusting().with_client_auth_cert(vec![own], own_key),
-            Ok(trusting().with_no_client_auth()),
+            trusting_client().with_client_auth_cert(guessed.cert_chain, guessed.key),
+            trusting_client().with_client_auth_cert(vec![own], own_key),
+            Ok(trusting_client().with_no_client_auth()),
         ] {
             let client = Arc::new(client.expect("a valid certificate"));
-            let rejected = handshake(client, Arc::clone(&server), name(Some(bob()))).await;
+            let rejected = handshake(client, Arc::clone(&server), server_name(Some(bob()))).await;
             assert!(
                 matches!(
                     rejected,
@@ -295,7 +297,7 @@ mod tests {
 
     /// The three steps of a change, each between a node that is ahead and one that is behind.
     #[tokio::test]
-    async fn a_token_is_changed_by_rolling_restarts() {
+    async fn token_can_be_rotated_by_rolling_restarts() {
         let steps = [
             tokens(["old"]),
             tokens(["old", "new"]),
@@ -311,15 +313,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn older_versions_of_tls_are_rejected() {
+    async fn rejects_older_tls_versions() {
         let ours = tokens(["secret"]);
         let identity = Identity::issue(&ours, alice()).expect("tokens");
         let client = client(&TLS12)
             .with_root_certificates(identity.authorities)
-            .with_client_auth_cert(identity.chain, identity.key)
+            .with_client_auth_cert(identity.cert_chain, identity.key)
             .expect("a valid certificate");
-        let server = Trust::issue(&ours, bob()).expect("issued").server;
-        let rejected = handshake(Arc::new(client), server, name(Some(bob()))).await;
+        let server = ClusterTls::issue(&ours, bob()).expect("issued").server;
+        let rejected = handshake(Arc::new(client), server, server_name(Some(bob()))).await;
         assert!(
             matches!(rejected, Err(TlsError::PeerIncompatible(_))),
             "{rejected:?}"
@@ -329,7 +331,7 @@ mod tests {
     /// Golden value: nodes of different versions must derive the same name and key, or a rolling update would split the
     /// cluster.
     #[test]
-    fn the_authority_is_the_same_on_every_node() {
+    fn derived_authority_matches_golden_value() {
         let identity = Identity::issue(&tokens(["secret"]), alice()).expect("tokens");
         let authority = &identity.authorities.roots[0];
         let identity = [&*authority.subject, &*authority.subject_public_key_info].concat();

@@ -15,9 +15,9 @@ mod tickets;
 
 use std::sync::Arc;
 
-use roost_client::wire::provider;
+use roost_client::wire::crypto_provider;
 
 /// Makes [`provider`] the default of this process, for libraries that cannot be given one. Further calls change nothing.
 pub fn install_provider() {
-    drop(Arc::unwrap_or_clone(provider()).install_default());
+    drop(Arc::unwrap_or_clone(crypto_provider()).install_default());
 }

@@ -23,11 +23,11 @@ use rustls::{CertificateError, DigitallySignedStruct, ServerConfig, SignatureSch
 use tokio::time::Instant;
 use yasna::tags::TAG_UTCTIME;
 
-use super::provider;
-use super::tickets::Tickets;
+use super::crypto_provider;
+use super::tickets::Ticketer;
 
 /// Interval between reads of the files.
-const INTERVAL: Duration = Duration::from_secs(60);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 /// Remaining validity below which a certificate causes a warning. The alert uses the same value.
 const WARN_BEFORE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// Interval at which an unchanged expiry warning is logged again.
@@ -35,7 +35,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Why a usable certificate needs to be renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Expiry {
+pub enum ExpiryWarning {
     /// The certificate expires within 14 days, at this time.
     #[error("tls.certificate expires at {}; renew it", format_rfc3339_seconds(*.0))]
     Soon(SystemTime),
@@ -73,10 +73,10 @@ pub enum Error {
 /// A certificate that follows its files.
 #[derive(Debug)]
 pub struct Certificate {
-    chain: PathBuf,
-    key: PathBuf,
+    chain_path: PathBuf,
+    key_path: PathBuf,
     current: RwLock<Arc<CertifiedKey>>,
-    tickets: Arc<Tickets>,
+    tickets: Arc<Ticketer>,
 }
 
 impl Certificate {
@@ -85,32 +85,36 @@ impl Certificate {
     ///
     /// # Errors
     /// When the files hold no usable certificate.
-    pub async fn load(chain: PathBuf, key: PathBuf, tokens: &[Token]) -> Result<Arc<Self>, Error> {
-        let current = RwLock::new(Arc::new(read(&chain, &key).await?));
+    pub async fn load(
+        chain_path: PathBuf,
+        key_path: PathBuf,
+        tokens: &[Token],
+    ) -> Result<Arc<Self>, Error> {
+        let current = RwLock::new(Arc::new(read_certified_key(&chain_path, &key_path).await?));
         Ok(Arc::new(Self {
-            chain,
-            key,
+            chain_path,
+            key_path,
             current,
-            tickets: Arc::new(Tickets::new(tokens)),
+            tickets: Arc::new(Ticketer::new(tokens)),
         }))
     }
 
     /// Takes new certificates from the files, and sets the metric of their expiry. Never returns.
     ///
     /// Logs a warning while the certificate needs to be renewed, and passes it to `report`.
-    pub async fn follow(&self, report: impl Fn(Option<String>)) {
-        let mut logged: Option<(Expiry, Instant)> = None;
+    pub async fn watch_files(&self, report: impl Fn(Option<String>)) {
+        let mut logged: Option<(ExpiryWarning, Instant)> = None;
         loop {
-            let problem = self.check_expiry(SystemTime::now()).err();
-            report(problem.map(|problem| problem.to_string()));
-            if let Some(problem) = problem
-                && logged.is_none_or(|(last, at)| last != problem || at.elapsed() >= LOG_INTERVAL)
+            let warning = self.check_expiry(SystemTime::now()).err();
+            report(warning.map(|warning| warning.to_string()));
+            if let Some(warning) = warning
+                && logged.is_none_or(|(last, at)| last != warning || at.elapsed() >= LOG_INTERVAL)
             {
-                match problem {
-                    Expiry::Soon(_) => tracing::warn!("{problem}"),
-                    Expiry::Expired(_) => tracing::error!("{problem}"),
+                match warning {
+                    ExpiryWarning::Soon(_) => tracing::warn!("{warning}"),
+                    ExpiryWarning::Expired(_) => tracing::error!("{warning}"),
                 }
-                logged = Some((problem, Instant::now()));
+                logged = Some((warning, Instant::now()));
             }
             let expiry = self.expires_at().map(|at| at.duration_since(UNIX_EPOCH));
             if let Some(Ok(expiry)) = expiry {
@@ -118,14 +122,14 @@ impl Certificate {
                     .handle()
                     .set(expiry.as_secs_f64());
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(RELOAD_INTERVAL).await;
             self.reload().await;
         }
     }
 
     async fn reload(&self) {
-        let path = self.chain.display();
-        match read(&self.chain, &self.key).await {
+        let path = self.chain_path.display();
+        match read_certified_key(&self.chain_path, &self.key_path).await {
             Ok(new) if new.cert != self.current.read().cert => {
                 *self.current.write() = Arc::new(new);
                 tracing::info!(%path, "the certificate of the public listeners was renewed");
@@ -140,7 +144,7 @@ impl Certificate {
     /// When the certificate expires. `None` if the certificate does not say it in a valid form.
     #[must_use]
     pub fn expires_at(&self) -> Option<SystemTime> {
-        expiry(self.current.read().cert.first()?)
+        parse_expiry(self.current.read().cert.first()?)
     }
 
     /// Checks that the certificate stays valid for at least 14 days after `now`.
@@ -148,10 +152,10 @@ impl Certificate {
     /// # Errors
     /// See [`Expiry`]. A node still starts with such a certificate, because its replicas are needed
     /// and it picks up a renewed one without a restart.
-    pub fn check_expiry(&self, now: SystemTime) -> Result<(), Expiry> {
+    pub fn check_expiry(&self, now: SystemTime) -> Result<(), ExpiryWarning> {
         match self.expires_at() {
-            Some(at) if at < now => Err(Expiry::Expired(at)),
-            Some(at) if at < now + WARN_BEFORE => Err(Expiry::Soon(at)),
+            Some(at) if at < now => Err(ExpiryWarning::Expired(at)),
+            Some(at) if at < now + WARN_BEFORE => Err(ExpiryWarning::Soon(at)),
             Some(_) | None => Ok(()),
         }
     }
@@ -161,7 +165,7 @@ impl Certificate {
     #[must_use]
     pub fn server_config(self: &Arc<Self>, protocols: &[&str]) -> Arc<ServerConfig> {
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(self) as _;
-        let mut config = ServerConfig::builder_with_provider(provider())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&TLS13, &TLS12])
             .expect("ring supports both versions")
             .with_no_client_auth()
@@ -205,7 +209,7 @@ impl ServerCertVerifier for Certificate {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         verify_tls12_signature(message, certificate, signature, &algorithms)
     }
 
@@ -215,30 +219,30 @@ impl ServerCertVerifier for Certificate {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         verify_tls13_signature(message, certificate, signature, &algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        let algorithms = provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         algorithms.supported_schemes()
     }
 }
 
-async fn read(chain: &Path, key: &Path) -> Result<CertifiedKey, Error> {
-    let certificates = parse("certificate", chain, |text| {
+async fn read_certified_key(chain_path: &Path, key_path: &Path) -> Result<CertifiedKey, Error> {
+    let certificates = read_pem("certificate", chain_path, |text| {
         CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>()
     });
-    let secret = parse("private key", key, PrivateKeyDer::from_pem_slice);
+    let secret = read_pem("private key", key_path, PrivateKeyDer::from_pem_slice);
     let (certificates, secret) = (certificates.await?, secret.await?);
-    let certified = CertifiedKey::from_der(certificates, secret, &provider());
+    let certified = CertifiedKey::from_der(certificates, secret, &crypto_provider());
     certified.map_err(|source| Error::Certificate {
-        path: chain.to_owned(),
+        path: chain_path.to_owned(),
         source,
     })
 }
 
-async fn parse<T>(
+async fn read_pem<T>(
     content: &'static str,
     path: &Path,
     parse: impl FnOnce(&[u8]) -> Result<T, pem::Error>,
@@ -253,7 +257,7 @@ async fn parse<T>(
 }
 
 /// The end of a certificate's validity (RFC 5280, section 4.1).
-fn expiry(certificate: &[u8]) -> Option<SystemTime> {
+fn parse_expiry(certificate: &[u8]) -> Option<SystemTime> {
     let fields = |sequence: &[u8]| {
         yasna::parse_der(sequence, |reader| {
             reader.collect_sequence_of(|field| field.read_der())
@@ -290,8 +294,8 @@ mod tests {
     }
 
     async fn load(directory: &Path) -> Result<Arc<Certificate>, Error> {
-        let (chain, key) = (directory.join("tls.crt"), directory.join("tls.key"));
-        Certificate::load(chain, key, &[]).await
+        let (chain_path, key_path) = (directory.join("tls.crt"), directory.join("tls.key"));
+        Certificate::load(chain_path, key_path, &[]).await
     }
 
     /// Connects with a client that trusts only this certificate.
@@ -312,16 +316,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_versions_of_tls_are_accepted() {
+    async fn accepts_tls12_and_tls13() {
         let dir = tempfile::tempdir().expect("a directory");
-        let made = SelfSigned::generate().expect("made");
-        write(dir.path(), &made);
+        let generated = SelfSigned::generate().expect("made");
+        write(dir.path(), &generated);
         let server = load(dir.path())
             .await
             .expect("loaded")
             .server_config(&["h2"]);
         for version in [&TLS12, &TLS13] {
-            let connected = connect(&server, &made, version).await;
+            let connected = connect(&server, &generated, version).await;
             assert_eq!(connected, Ok(Some(version.version)));
         }
         let other = SelfSigned::generate().expect("made");
@@ -330,19 +334,19 @@ mod tests {
 
     /// The files are links, as in a Kubernetes secret, where an update changes only the directory that they lead to.
     #[tokio::test]
-    async fn the_certificate_follows_its_files() {
+    async fn reloads_certificate_when_files_change() {
         let dir = tempfile::tempdir().expect("a directory");
-        let at = |name: &str| dir.path().join(name);
+        let path = |name: &str| dir.path().join(name);
         let [old, new] = [(); 2].map(|()| SelfSigned::generate().expect("made"));
-        write(&at("old"), &old);
-        write(&at("new"), &new);
+        write(&path("old"), &old);
+        write(&path("new"), &new);
         let switch_to = |name: &str| {
-            symlink(name, at("..next")).expect("a link");
-            fs::rename(at("..next"), at("..data")).expect("renamed");
+            symlink(name, path("..next")).expect("a link");
+            fs::rename(path("..next"), path("..data")).expect("renamed");
         };
         switch_to("old");
         for file in ["tls.crt", "tls.key"] {
-            symlink(Path::new("..data").join(file), at(file)).expect("a link");
+            symlink(Path::new("..data").join(file), path(file)).expect("a link");
         }
         let certificate = load(dir.path()).await.expect("loaded");
         let server = certificate.server_config(&["h2"]);
@@ -354,13 +358,13 @@ mod tests {
         assert!(connect(&server, &old, &TLS13).await.is_err());
 
         // Another key, a file without a certificate, and no file.
-        let breaks: [&dyn Fn() -> io::Result<()>; 3] = [
-            &|| fs::write(at("new/tls.key"), &old.key),
-            &|| fs::write(at("new/tls.crt"), "garbage"),
-            &|| fs::remove_file(at("new/tls.crt")),
+        let corruptions: [&dyn Fn() -> io::Result<()>; 3] = [
+            &|| fs::write(path("new/tls.key"), &old.key),
+            &|| fs::write(path("new/tls.crt"), "garbage"),
+            &|| fs::remove_file(path("new/tls.crt")),
         ];
-        for damage in breaks {
-            damage().expect("damaged");
+        for corrupt in corruptions {
+            corrupt().expect("damaged");
             certificate.reload().await;
             assert!(connect(&server, &new, &TLS13).await.is_ok());
             assert!(
@@ -371,7 +375,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_expiring_certificate_is_reported() {
+    async fn reports_expiring_certificate() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut parameters = CertificateParams::default();
         parameters.not_after = rcgen::date_time_ymd(2020, 1, 1);
@@ -379,15 +383,18 @@ mod tests {
         let loaded = load(dir.path()).await.expect("loaded");
         let end = loaded.expires_at().expect("an expiry");
         assert_eq!(loaded.check_expiry(end - WARN_BEFORE), Ok(()));
-        assert_eq!(loaded.check_expiry(end - INTERVAL), Err(Expiry::Soon(end)));
         assert_eq!(
-            loaded.check_expiry(end + INTERVAL),
-            Err(Expiry::Expired(end))
+            loaded.check_expiry(end - RELOAD_INTERVAL),
+            Err(ExpiryWarning::Soon(end))
+        );
+        assert_eq!(
+            loaded.check_expiry(end + RELOAD_INTERVAL),
+            Err(ExpiryWarning::Expired(end))
         );
 
         let reported = RwLock::new(None);
-        let follow = loaded.follow(|warning| *reported.write() = warning);
-        assert!(futures::FutureExt::now_or_never(follow).is_none());
+        let watcher = loaded.watch_files(|warning| *reported.write() = warning);
+        assert!(futures::FutureExt::now_or_never(watcher).is_none());
         let warning = reported.into_inner().expect("a warning");
         assert!(
             warning.contains("expired at 2020-01-01T00:00:00Z"),
@@ -397,7 +404,7 @@ mod tests {
 
     /// Times from the year 2050 on have another encoding.
     #[tokio::test]
-    async fn the_expiry_is_read() {
+    async fn parses_expiry_in_both_time_formats() {
         let dir = tempfile::tempdir().expect("a directory");
         for (year, seconds) in [(2030, 1_893_456_000), (2060, 2_840_140_800)] {
             let mut parameters = CertificateParams::default();

@@ -15,7 +15,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 pub(super) fn client(
     version: &'static SupportedProtocolVersion,
 ) -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_provider(super::provider())
+    ClientConfig::builder_with_provider(super::crypto_provider())
         .with_protocol_versions(&[version])
         .expect("a supported version")
 }
@@ -26,19 +26,19 @@ pub(super) async fn handshake(
     server: Arc<ServerConfig>,
     name: ServerName<'static>,
 ) -> Result<(ClientConnection, ServerConnection), Error> {
-    let (near, far) = tokio::io::duplex(1 << 16);
+    let (client_io, server_io) = tokio::io::duplex(1 << 16);
     let (client, server) = tokio::join!(
-        TlsConnector::from(client).connect(name, near),
-        TlsAcceptor::from(server).accept(far)
+        TlsConnector::from(client).connect(name, client_io),
+        TlsAcceptor::from(server).accept(server_io)
     );
     match (client, server) {
         (Ok(client), Ok(server)) => Ok((client.into_inner().1, server.into_inner().1)),
-        (client, server) => Err(cause(client.err(), server.err())),
+        (client, server) => Err(root_cause(client.err(), server.err())),
     }
 }
 
 /// The end that rejects has the cause. The other end has only the alert that it received, or no error yet.
-fn cause(client: Option<io::Error>, server: Option<io::Error>) -> Error {
+fn root_cause(client: Option<io::Error>, server: Option<io::Error>) -> Error {
     let errors = [client, server].into_iter().flatten();
     let mut errors = errors.filter_map(|error| error.downcast::<Error>().ok());
     errors

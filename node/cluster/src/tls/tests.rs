@@ -22,7 +22,7 @@ use super::public::Certificate;
 use super::testing::handshake;
 
 /// Time-out for an answer.
-const SOON: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A certificate authority.
 fn authority() -> CertifiedIssuer<'static, KeyPair> {
@@ -67,7 +67,7 @@ async fn serve(dir: &Path, files: &SelfSigned) -> SocketAddr {
 }
 
 /// Why a client that trusts `ca` has no session.
-async fn reason(dir: &Path, served: &SelfSigned, ca: &str) -> String {
+async fn disconnect_reason(dir: &Path, served: &SelfSigned, ca: &str) -> String {
     let address = serve(dir, served).await;
     let file = dir.join("ca.pem");
     fs::write(&file, ca).expect("written");
@@ -77,23 +77,23 @@ async fn reason(dir: &Path, served: &SelfSigned, ca: &str) -> String {
         device_name: "phone".to_owned(),
         key: Bytes::from_static(b"key"),
     };
-    let options = Options::new(vec![format!("https://{address}")], credentials).ca(file);
+    let options = Options::new(vec![format!("https://{address}")], credentials).ca_file(file);
     let client = Client::connect(options).expect("valid options");
-    let trouble = tokio::time::timeout(SOON, client.troubled()).await;
-    match trouble.expect("an answer") {
+    let state = tokio::time::timeout(TIMEOUT, client.wait_for_problem()).await;
+    match state.expect("an answer") {
         Some(ConnectionState::Disconnected(reason)) => reason,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_client_checks_the_certificate() {
+async fn client_verifies_certificate() {
     let dir = tempfile::tempdir().expect("a directory");
     let authority = authority();
     let ca = &pem("CERTIFICATE", authority.der());
     let valid = certificate(&authority, "127.0.0.1", 4000);
     let expired = certificate(&authority, "127.0.0.1", 2020);
-    let misnamed = certificate(&authority, "roost.example", 4000);
+    let wrong_name = certificate(&authority, "roost.example", 4000);
     let development = SelfSigned::generate().expect("made");
     // The connection is accepted, but the server has no service for clients.
     let accepted = "does not serve this call";
@@ -101,19 +101,19 @@ async fn a_client_checks_the_certificate() {
         (&valid, ca, accepted),
         (&development, ca, "UnknownIssuer"),
         (&expired, ca, "expired"),
-        (&misnamed, ca, "not valid for name"),
+        (&wrong_name, ca, "not valid for name"),
         // The server's own certificate is in the file.
         (&development, &development.certificate, accepted),
-        (&misnamed, &misnamed.certificate, accepted),
-        (&misnamed, &development.certificate, "UnknownIssuer"),
+        (&wrong_name, &wrong_name.certificate, accepted),
+        (&wrong_name, &development.certificate, "UnknownIssuer"),
     ] {
-        let reason = reason(dir.path(), served, ca).await;
+        let reason = disconnect_reason(dir.path(), served, ca).await;
         assert!(reason.contains(expected), "{expected}: {reason}");
     }
 }
 
 #[tokio::test]
-async fn a_file_without_authorities_is_rejected() {
+async fn rejects_ca_file_without_certificates() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("empty.pem");
     fs::write(&file, "").expect("written");
@@ -128,7 +128,7 @@ async fn a_file_without_authorities_is_rejected() {
 /// Goal: a phone needs one round trip, and no slow arithmetic. Method: a client like those of browsers and phones, which can P-384, but
 /// begins with X25519.
 #[tokio::test]
-async fn a_handshake_takes_one_round_trip() {
+async fn handshake_takes_one_round_trip() {
     let dir = tempfile::tempdir().expect("a directory");
     let files = SelfSigned::generate().expect("made");
     let (chain, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));

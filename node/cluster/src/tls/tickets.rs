@@ -15,56 +15,57 @@ use roost_base::config::Token;
 use rustls::ProtocolVersion;
 use rustls::server::ProducesTickets;
 
-use super::cluster::secret;
+use super::cluster::root_secret;
 
 const DAY_SECONDS: u32 = 86_400;
 /// Purpose of the key derivation (RFC 5869).
 const PURPOSE: &[u8] = b"session ticket";
 /// What a ticket begins with: the day since 1970, and random bytes. Its key follows from them.
-const HEAD_BYTES: usize = 4 + 16;
+const HEADER_BYTES: usize = 4 + 16;
 
 /// Makes and opens the tickets of a cluster.
 #[derive(Debug)]
-pub(super) struct Tickets(Vec<Prk>);
+pub(super) struct Ticketer(Vec<Prk>);
 
-impl Tickets {
+impl Ticketer {
     /// The first token makes tickets, and those of all are opened. Without any token no other node opens them.
     pub(super) fn new(tokens: &[Token]) -> Self {
-        let secrets = tokens.iter().map(secret);
+        let secrets = tokens.iter().map(root_secret);
         Self(match tokens {
-            [] => vec![secret(&Token::draw())],
+            [] => vec![root_secret(&Token::generate())],
             _ => secrets.collect(),
         })
     }
 
     fn seal(&self, today: u32, session: &[u8]) -> Option<Vec<u8>> {
-        if version(session)? != ProtocolVersion::TLSv1_3 {
+        if session_version(session)? != ProtocolVersion::TLSv1_3 {
             return None;
         }
-        let salt = rand::random::<[u8; HEAD_BYTES - 4]>();
-        let head = [&today.to_be_bytes()[..], &salt].concat();
+        let salt = rand::random::<[u8; HEADER_BYTES - 4]>();
+        let header = [&today.to_be_bytes()[..], &salt].concat();
         let mut sealed = session.to_vec();
-        let sealing = key(self.0.first()?, &head)?;
-        let done = sealing.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed);
-        done.ok()?;
-        Some([head, sealed].concat())
+        let sealing_key = ticket_key(self.0.first()?, &header)?;
+        let result = sealing_key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed);
+        result.ok()?;
+        Some([header, sealed].concat())
     }
 
     fn open(&self, today: u32, ticket: &[u8]) -> Option<Vec<u8>> {
-        let (head, sealed) = ticket.split_at_checked(HEAD_BYTES)?;
-        let day = u32::from_be_bytes(*head.first_chunk()?);
+        let (header, sealed) = ticket.split_at_checked(HEADER_BYTES)?;
+        let day = u32::from_be_bytes(*header.first_chunk()?);
         if day.abs_diff(today) > 1 {
             return None;
         }
         self.0.iter().find_map(|secret| {
             let mut sealed = sealed.to_vec();
-            let opened = key(secret, head)?.open_in_place(nonce(), Aad::empty(), &mut sealed);
+            let opened =
+                ticket_key(secret, header)?.open_in_place(nonce(), Aad::empty(), &mut sealed);
             opened.ok().map(|session| session.to_vec())
         })
     }
 }
 
-impl ProducesTickets for Tickets {
+impl ProducesTickets for Ticketer {
     fn enabled(&self) -> bool {
         true
     }
@@ -88,8 +89,8 @@ fn today() -> Option<u32> {
 }
 
 /// The key of the ticket that begins with `head`.
-fn key(secret: &Prk, head: &[u8]) -> Option<LessSafeKey> {
-    let info = [PURPOSE, head];
+fn ticket_key(secret: &Prk, header: &[u8]) -> Option<LessSafeKey> {
+    let info = [PURPOSE, header];
     let key = secret.expand(&info, &AES_256_GCM).ok()?;
     Some(LessSafeKey::new(UnboundKey::from(key)))
 }
@@ -100,7 +101,7 @@ fn nonce() -> Nonce {
 }
 
 /// The version of TLS of a session as rustls encodes it, behind the server's name if the client gave one.
-fn version(session: &[u8]) -> Option<ProtocolVersion> {
+fn session_version(session: &[u8]) -> Option<ProtocolVersion> {
     let rest = match session {
         [0, rest @ ..] => rest,
         [1, length, rest @ ..] => rest.get(usize::from(*length)..)?,
@@ -128,15 +129,15 @@ mod tests {
     /// A session of TLS 1.3 without a name, as far as tickets look into it.
     const SESSION: [u8; 4] = [0, 3, 4, 7];
 
-    fn tickets<const N: usize>(tokens: [&str; N]) -> Tickets {
-        Tickets::new(&tokens.map(Token::from))
+    fn tickets<const N: usize>(tokens: [&str; N]) -> Ticketer {
+        Ticketer::new(&tokens.map(Token::from))
     }
 
     #[test]
-    fn a_ticket_is_good_today_and_tomorrow_for_every_node() {
+    fn ticket_is_valid_on_any_node_today_and_tomorrow() {
         let (one, other) = (tickets(["a"]), tickets(["a"]));
         let ticket = one.seal(100, &SESSION).expect("sealed");
-        for (today, is_good) in [
+        for (today, is_valid) in [
             (98, false),
             (99, true),
             (100, true),
@@ -144,14 +145,14 @@ mod tests {
             (102, false),
         ] {
             let opened = other.open(today, &ticket);
-            assert_eq!(opened.is_some(), is_good, "{today}");
+            assert_eq!(opened.is_some(), is_valid, "{today}");
         }
         assert_eq!(other.open(100, &ticket).as_deref(), Some(&SESSION[..]));
         assert_ne!(one.seal(100, &SESSION), one.seal(100, &SESSION));
     }
 
     #[test]
-    fn only_whole_tickets_of_the_own_cluster_are_opened() {
+    fn rejects_foreign_truncated_or_tampered_tickets() {
         let ticket = tickets(["a"]).seal(100, &SESSION).expect("sealed");
         assert_eq!(tickets(["b"]).open(100, &ticket), None);
         assert_eq!(tickets([]).open(100, &ticket), None);
@@ -163,9 +164,9 @@ mod tests {
             assert_eq!(tickets(["a"]).open(100, &ticket[..length]), None);
         }
         for at in 0..ticket.len() {
-            let mut changed = ticket.clone();
-            changed[at] ^= 1;
-            assert_eq!(tickets(["a"]).open(100, &changed), None, "byte {at}");
+            let mut tampered = ticket.clone();
+            tampered[at] ^= 1;
+            assert_eq!(tickets(["a"]).open(100, &tampered), None, "byte {at}");
         }
     }
 
@@ -182,14 +183,16 @@ mod tests {
 
     /// Connects, and reads a byte: the ticket comes before it.
     async fn connect(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> HandshakeKind {
-        let (near, far) = tokio::io::duplex(1 << 16);
+        let (client_io, server_io) = tokio::io::duplex(1 << 16);
         let name = ServerName::try_from("roost.example").expect("a name");
         let served = async {
-            let accepted = TlsAcceptor::from(Arc::clone(server)).accept(far).await;
+            let accepted = TlsAcceptor::from(Arc::clone(server))
+                .accept(server_io)
+                .await;
             accepted.expect("accepted").write_all(b"!").await
         };
         let connected = async {
-            let connecting = TlsConnector::from(Arc::clone(client)).connect(name, near);
+            let connecting = TlsConnector::from(Arc::clone(client)).connect(name, client_io);
             let mut stream = connecting.await.expect("connected");
             stream.read_u8().await.expect("a byte");
             stream
@@ -205,12 +208,12 @@ mod tests {
 
     /// After an update all clients connect again, most of them to other nodes than before.
     #[tokio::test]
-    async fn a_client_resumes_its_session_at_another_node() {
+    async fn client_resumes_session_on_another_node() {
         let files = SelfSigned::generate().expect("made");
         let (ours, theirs) = ([Token::from("a")], [Token::from("b")]);
         let (certificate, first) = node(&files, &ours).await;
         let (_, second) = node(&files, &ours).await;
-        let (_, stranger) = node(&files, &theirs).await;
+        let (_, other_cluster) = node(&files, &theirs).await;
         let client = |version: &'static SupportedProtocolVersion| {
             let client = client(version).dangerous();
             let trusting = client.with_custom_certificate_verifier(Arc::clone(&certificate) as _);
@@ -219,7 +222,7 @@ mod tests {
         let new = client(&TLS13);
         assert_eq!(connect(&new, &first).await, HandshakeKind::Full);
         assert_eq!(connect(&new, &second).await, HandshakeKind::Resumed);
-        assert_eq!(connect(&new, &stranger).await, HandshakeKind::Full);
+        assert_eq!(connect(&new, &other_cluster).await, HandshakeKind::Full);
         let old = client(&TLS12);
         assert_eq!(connect(&old, &first).await, HandshakeKind::Full);
         assert_eq!(connect(&old, &second).await, HandshakeKind::Full);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use roost_base::app_ids;
 use roost_base::auth::jwt::Claims;
 use roost_base::auth::{DeviceKey, jwt};
-use roost_base::types::{UserId, check_device_name};
-use roost_client::clean_name;
+use roost_base::types::{UserId, validate_device_name};
+use roost_client::sanitize_display_name;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{TokenLoginRequest, TokenLoginResponse};
 use roost_proto::storage::{AddAppUser, Suspend, TokenDevice, command};
@@ -21,7 +21,7 @@ use crate::limiter::Caller;
 const KEYS_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// How long before the beginning of its life a token is accepted, because the backend's clock may be ahead.
-const EARLY_MS: u64 = 60 * 1000;
+const CLOCK_LEEWAY_MS: u64 = 60 * 1000;
 
 impl Accounts {
     /// Adds a device for the user that a token names, and creates the account at its first login.
@@ -33,14 +33,14 @@ impl Accounts {
         &self,
         request: TokenLoginRequest,
     ) -> Result<TokenLoginResponse, Error> {
-        check_device_name(&request.device_name).map_err(invalid)?;
+        validate_device_name(&request.device_name).map_err(invalid)?;
         let key = DeviceKey::parse(&request.key).map_err(invalid)?;
-        let claims = self.claims(&request.token).await?;
-        let expires_ms = login_deadline(&claims, (self.router.context.wall)())?;
+        let claims = self.verify_token(&request.token).await?;
+        let expires_ms = login_deadline(&claims, (self.router.context.wall_clock)())?;
         let user = app_ids::user(&claims.subject).map_err(invalid)?;
         let command = command::Command::AddAppUser(AddAppUser {
             user: user.to_string(),
-            name: shown_name(&claims.name),
+            name: sanitize_name(&claims.name),
             device: Some(TokenDevice {
                 name: request.device_name,
                 key_hash: key.hash().as_bytes().to_vec().into(),
@@ -48,7 +48,9 @@ impl Accounts {
                 expires_ms,
             }),
         });
-        let added = self.add(Caller::User(user.clone()), &user, command).await?;
+        let added = self
+            .propose_add_device(Caller::User(user.clone()), &user, command)
+            .await?;
         Ok(TokenLoginResponse {
             user: user.to_string(),
             device: added.device,
@@ -69,7 +71,7 @@ impl Accounts {
     ) -> Result<(), Error> {
         let add = command::Command::AddAppUser(AddAppUser {
             user: user.to_string(),
-            name: shown_name(name),
+            name: sanitize_name(name),
             device: None,
         });
         self.propose(Caller::Trusted, user, add).await?;
@@ -84,7 +86,7 @@ impl Accounts {
     }
 
     /// A user for whom the cluster itself acts.
-    pub(super) fn without_device(&self, user: UserId) -> Identity {
+    pub(super) fn deviceless_identity(&self, user: UserId) -> Identity {
         Identity {
             shard: self.router.shard_of(&user),
             user,
@@ -93,26 +95,26 @@ impl Accounts {
         }
     }
 
-    async fn claims(&self, token: &str) -> Result<Claims, Error> {
+    async fn verify_token(&self, token: &str) -> Result<Claims, Error> {
         let app = &self.router.context.config.app;
         if app.jwks.is_empty() {
-            let why = "this server has no login by token; its administrator sets app.jwks";
-            return Err(client_errors::last(Code::SignUpDisabled, why));
+            let reason = "this server has no login by token; its administrator sets app.jwks";
+            return Err(client_errors::permanent(Code::SignUpDisabled, reason));
         }
         let check = async |age_max| {
-            let reading = self.app_keys.read(age_max).await;
-            let claims = reading.keys.check(token, &app.audience, &app.issuer);
-            (claims, reading.has_failed)
+            let key_set = self.app_keys.get(age_max).await;
+            let claims = key_set.keys.validate(token, &app.audience, &app.issuer);
+            (claims, key_set.has_failed)
         };
-        let checked = match check(KEYS_AGE_MAX).await {
+        let result = match check(KEYS_AGE_MAX).await {
             // The app may have a new key.
             (Err(jwt::Error::Signature), _) => check(Duration::ZERO).await,
-            checked => checked,
+            result => result,
         };
-        match checked {
+        match result {
             (Err(jwt::Error::Signature), true) => {
-                let why = "this node cannot read the keys of the app; its log says why";
-                Err(client_errors::retryable(Code::Unavailable, why, 0))
+                let reason = "this node cannot read the keys of the app; its log says why";
+                Err(client_errors::retryable(Code::Unavailable, reason, 0))
             }
             (claims, _) => claims.map_err(|error| unauthenticated(&error.to_string())),
         }
@@ -123,13 +125,13 @@ impl Accounts {
 /// shard checks this again by its own time, and remembers the token for that long.
 fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
     let issued_ms = claims.issued_ms;
-    if claims.begins_ms.max(issued_ms.unwrap_or(0)) > now_ms + EARLY_MS {
+    if claims.not_before_ms.max(issued_ms.unwrap_or(0)) > now_ms + CLOCK_LEEWAY_MS {
         return Err(unauthenticated("the token is not valid yet"));
     }
     let fresh_until_ms = issued_ms.map_or(u64::MAX, |ms| ms + TOKEN_LIFE_MAX_MS);
     if fresh_until_ms <= now_ms && now_ms < claims.expires_ms {
-        let why = "the token was issued more than 10 minutes ago; refresh it";
-        return Err(unauthenticated(why));
+        let reason = "the token was issued more than 10 minutes ago; refresh it";
+        return Err(unauthenticated(reason));
     }
     let deadline_ms = claims.expires_ms.min(fresh_until_ms);
     check_expiry(deadline_ms, now_ms)?;
@@ -137,14 +139,14 @@ fn login_deadline(claims: &Claims, now_ms: u64) -> Result<u64, Error> {
 }
 
 /// A name of the app as profiles can have it. A name that is too long is cut, because it must not keep its user out.
-fn shown_name(name: &str) -> String {
-    let mut name = clean_name(name).replace(char::is_control, " ");
+fn sanitize_name(name: &str) -> String {
+    let mut name = sanitize_display_name(name).replace(char::is_control, " ");
     name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
     name
 }
 
-fn unauthenticated(why: &str) -> Error {
-    client_errors::last(Code::Unauthenticated, why)
+fn unauthenticated(reason: &str) -> Error {
+    client_errors::permanent(Code::Unauthenticated, reason)
 }
 
 #[cfg(test)]
@@ -154,13 +156,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_logs_in_for_ten_minutes_at_most() {
-        let is_valid = |issued: Option<u64>, begins: u64, expires: u64| {
+    fn token_allows_login_for_at_most_ten_minutes() {
+        let is_valid = |issued: Option<u64>, not_before: u64, expires: u64| {
             let claims = Claims {
                 subject: "42".to_owned(),
                 name: String::new(),
                 issued_ms: issued.map(|seconds| seconds * 1000),
-                begins_ms: begins * 1000,
+                not_before_ms: not_before * 1000,
                 expires_ms: expires * 1000,
                 hash: Hash::of(b""),
             };

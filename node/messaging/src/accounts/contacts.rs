@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use roost_base::types::{ShardId, UserId};
-use roost_client::clean_name;
+use roost_client::sanitize_display_name;
 use roost_proto::accounts::{
     ContactList, FindContactsRequest, FoundContact, FoundContacts, Profile, Profiles,
     SetContactRequest, SubscribeRequest,
@@ -15,48 +15,51 @@ use roost_proto::storage::{Access, SetContact, SetProfile, Subscribe, command};
 use roost_proto::v1::{Code, Error, PubsubEvent, Subscription};
 use tokio::time::timeout;
 
-use super::pubsub::PROFILE;
-use super::{Accounts, Identity, invalid, phone, unexpected};
-use crate::limiter::Admitted;
+use super::pubsub::PROFILE_TOPIC;
+use super::{Accounts, Identity, invalid, phone, unexpected_response};
+use crate::limiter::AdmittedQuery;
 
 /// Phone numbers that are looked up in one call.
 const PHONES_MAX: usize = 1000;
 /// Shards that are asked for them at the same time.
-const ASKED_AT_ONCE: usize = 64;
+const LOOKUP_CONCURRENCY: usize = 64;
 /// Profiles that are read in one call.
 const PROFILES_MAX: usize = 100;
 /// Profiles that are asked for at the same time.
-const PROFILES_AT_ONCE: usize = 25;
+const PROFILE_CONCURRENCY: usize = 25;
 /// How long a call for several profiles waits for one of them.
-const PROFILES_WITHIN: Duration = Duration::from_secs(2);
+const PROFILE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bytes of pictures after which an answer takes no further profile. gRPC clients reject more than 4 MiB by default.
-const PICTURES_BYTES_MAX: usize = 2 << 20;
+const RESPONSE_AVATAR_BYTES_MAX: usize = 2 << 20;
 /// Bytes of a person's name.
 pub(super) const NAME_BYTES_MAX: usize = 128;
 /// Groups that one contact is in.
 const GROUPS_MAX: usize = 8;
 /// Bytes of a group's name.
-const GROUP_BYTES_MAX: usize = 64;
+const GROUP_NAME_BYTES_MAX: usize = 64;
 /// Bytes of a picture.
-const PICTURE_BYTES_MAX: usize = 64 * 1024;
+const AVATAR_BYTES_MAX: usize = 64 * 1024;
 /// Bytes of a picture's type.
-const TYPE_BYTES_MAX: usize = 64;
+const AVATAR_TYPE_BYTES_MAX: usize = 64;
 
 impl Accounts {
     /// The contact list of the account, and the open questions of people who are not in it.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not answer.
-    pub async fn list_contacts(&self, by: &Identity) -> Result<ContactList, Error> {
+    pub async fn list_contacts(&self, identity: &Identity) -> Result<ContactList, Error> {
         let request = shard_request::Request::ReadContacts(ReadContacts {
-            user: by.user.to_string(),
-            device: by.device,
+            user: identity.user.to_string(),
+            device: identity.device,
         });
-        match self.ask(by.caller(), &by.user, request).await? {
-            shard_response::Response::Contacts(known) => Ok(ContactList {
-                contacts: known.contacts,
+        match self
+            .query(identity.caller(), &identity.user, request)
+            .await?
+        {
+            shard_response::Response::Contacts(response) => Ok(ContactList {
+                contacts: response.contacts,
             }),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -66,12 +69,15 @@ impl Accounts {
     /// `INVALID`, `QUEUE_FULL` if the list is full, and rejections of the shard.
     pub async fn set_contact(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: SetContactRequest,
     ) -> Result<(), Error> {
-        let groups = request.groups.iter().map(|group| clean_name(group));
+        let groups = request
+            .groups
+            .iter()
+            .map(|group| sanitize_display_name(group));
         let request = SetContactRequest {
-            name: clean_name(&request.name),
+            name: sanitize_display_name(&request.name),
             groups: groups.collect(),
             ..request
         };
@@ -80,36 +86,40 @@ impl Accounts {
             return Err(invalid("a contact is in at most 8 groups"));
         }
         for group in &request.groups {
-            check_length("a group's name", group, GROUP_BYTES_MAX)?;
+            check_length("a group's name", group, GROUP_NAME_BYTES_MAX)?;
         }
         let peer = UserId::parse(&request.user).map_err(invalid)?;
         let command = command::Command::SetContact(SetContact {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: identity.user.to_string(),
+            by_device: identity.device,
             peer: peer.to_string(),
             name: request.name,
             groups: request.groups,
             removed: request.removed,
         });
-        self.change(by, command).await
+        self.propose_as(identity, command).await
     }
 
     /// Agrees with a person on who sees when the other one is online.
     ///
     /// # Errors
     /// `INVALID`, `QUEUE_FULL` if the contact list is full, and rejections of the shard.
-    pub async fn subscribe(&self, by: &Identity, request: SubscribeRequest) -> Result<(), Error> {
+    pub async fn subscribe(
+        &self,
+        identity: &Identity,
+        request: SubscribeRequest,
+    ) -> Result<(), Error> {
         let peer = UserId::parse(&request.user).map_err(invalid)?;
         if request.action() == Subscription::Unspecified {
             return Err(invalid("the request names no step"));
         }
         let command = command::Command::Subscribe(Subscribe {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: identity.user.to_string(),
+            by_device: identity.device,
             peer: peer.to_string(),
             action: request.action,
         });
-        self.change(by, command).await
+        self.propose_as(identity, command).await
     }
 
     /// Which of these phone numbers have an account. Invalid numbers have none.
@@ -118,38 +128,41 @@ impl Accounts {
     /// `INVALID` for too many numbers or an unknown country; `TOO_MANY_REQUESTS` after too many in the last hours; `UNAVAILABLE` if a shard does not answer.
     pub async fn find_contacts(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: FindContactsRequest,
     ) -> Result<FoundContacts, Error> {
         if request.phones.len() > PHONES_MAX {
             return Err(invalid("at most 1,000 phone numbers are looked up at once"));
         }
-        let country = phone::country(&request.country)?.or_else(|| phone::country_of(&by.user));
+        let country =
+            phone::parse_country(&request.country)?.or_else(|| phone::country_of(&identity.user));
         let mut phones = Vec::new();
-        let mut asked: BTreeMap<ShardId, BTreeSet<String>> = BTreeMap::new();
+        let mut users_by_shard: BTreeMap<ShardId, BTreeSet<String>> = BTreeMap::new();
         for phone in request.phones {
             if let Some(user) = phone::parse(&phone, country) {
-                let users = asked.entry(self.router.shard_of(&user)).or_default();
+                let users = users_by_shard
+                    .entry(self.router.shard_of(&user))
+                    .or_default();
                 users.insert(user.to_string());
                 phones.push((phone, user));
             }
         }
-        let queries = asked.into_iter().map(|(shard, users)| {
+        let queries = users_by_shard.into_iter().map(|(shard, users)| {
             let query = shard_request::Request::FindUsers(FindUsers {
                 users: users.into_iter().collect(),
-                by: by.user.to_string(),
+                by: identity.user.to_string(),
             });
             (shard, query)
         });
-        let caller = by.caller();
+        let caller = identity.caller();
         let admitted = self.limiter.admit(&caller, queries.collect()).await?;
-        let responses: Vec<_> = admitted.into_iter().map(Admitted::send).collect();
-        let mut responses = stream::iter(responses).buffer_unordered(ASKED_AT_ONCE);
+        let responses: Vec<_> = admitted.into_iter().map(AdmittedQuery::send).collect();
+        let mut responses = stream::iter(responses).buffer_unordered(LOOKUP_CONCURRENCY);
         let mut found = BTreeSet::new();
         while let Some(response) = responses.next().await {
             match response? {
                 shard_response::Response::FoundUsers(response) => found.extend(response.users),
-                _ => return Err(unexpected()),
+                _ => return Err(unexpected_response()),
             }
         }
         let phones = phones.into_iter();
@@ -167,10 +180,10 @@ impl Accounts {
     ///
     /// # Errors
     /// `INVALID`; `TOO_MANY_REQUESTS` after too many profiles; `UNAVAILABLE` if the user's shard does not answer.
-    pub async fn get_profile(&self, by: &Identity, user: &str) -> Result<Profile, Error> {
+    pub async fn get_profile(&self, identity: &Identity, user: &str) -> Result<Profile, Error> {
         let user = UserId::parse(user).map_err(invalid)?;
-        let query = profile_query(by, &user);
-        profile_in(self.ask(by.caller(), &user, query).await?)
+        let query = profile_query(identity, &user);
+        extract_profile(self.query(identity.caller(), &user, query).await?)
     }
 
     /// The profiles of several users. A user whose shard does not answer within [`PROFILES_WITHIN`] is left out, so that one shard holds
@@ -178,24 +191,29 @@ impl Accounts {
     ///
     /// # Errors
     /// `INVALID`; `TOO_MANY_REQUESTS` after too many profiles.
-    pub async fn get_profiles(&self, by: &Identity, users: &[String]) -> Result<Profiles, Error> {
+    pub async fn get_profiles(
+        &self,
+        identity: &Identity,
+        users: &[String],
+    ) -> Result<Profiles, Error> {
         if users.len() > PROFILES_MAX {
             return Err(invalid("at most 100 profiles are read at once"));
         }
         let users = users.iter().map(|user| UserId::parse(user));
         let users: Vec<UserId> = users.collect::<Result<_, _>>().map_err(invalid)?;
-        let query = |user| (self.router.shard_of(user), profile_query(by, user));
-        let (caller, queries) = (by.caller(), users.iter().map(query).collect());
+        let query = |user| (self.router.shard_of(user), profile_query(identity, user));
+        let (caller, queries) = (identity.caller(), users.iter().map(query).collect());
         let admitted = self.limiter.admit(&caller, queries).await?;
         let reads = users.iter().zip(admitted).map(|(user, query)| async move {
-            (user, timeout(PROFILES_WITHIN, query.send()).await)
+            (user, timeout(PROFILE_TIMEOUT, query.send()).await)
         });
-        let mut reads = stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(PROFILES_AT_ONCE);
+        let mut reads =
+            stream::iter(reads.collect::<Vec<_>>()).buffer_unordered(PROFILE_CONCURRENCY);
         let (mut found, mut bytes, mut rejection) = (Profiles::default(), 0, None);
-        while bytes < PICTURES_BYTES_MAX
+        while bytes < RESPONSE_AVATAR_BYTES_MAX
             && let Some((user, response)) = reads.next().await
         {
-            match response.map(|response| response.and_then(profile_in)) {
+            match response.map(|response| response.and_then(extract_profile)) {
                 Ok(Ok(profile)) => {
                     bytes += profile.avatar.len();
                     found.profiles.insert(user.to_string(), profile);
@@ -214,67 +232,67 @@ impl Accounts {
     ///
     /// # Errors
     /// `INVALID` if something is too long, and rejections of the shard.
-    pub async fn set_profile(&self, by: &Identity, profile: Profile) -> Result<(), Error> {
-        self.store_profile(by, profile).await?;
-        let news = PubsubEvent {
-            topic: PROFILE.to_owned(),
+    pub async fn set_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
+        self.store_profile(identity, profile).await?;
+        let event = PubsubEvent {
+            topic: PROFILE_TOPIC.to_owned(),
             ..PubsubEvent::default()
         };
-        self.tell_news(by, news, Access::Contacts);
+        self.broadcast_pubsub_event(identity, event, Access::Contacts);
         Ok(())
     }
 
     /// As [`Accounts::set_profile`], but contacts are not told, because another change follows.
-    pub async fn store_profile(&self, by: &Identity, profile: Profile) -> Result<(), Error> {
+    pub async fn store_profile(&self, identity: &Identity, profile: Profile) -> Result<(), Error> {
         let profile = Profile {
-            name: clean_name(&profile.name),
+            name: sanitize_display_name(&profile.name),
             ..profile
         };
         check_length("a name", &profile.name, NAME_BYTES_MAX)?;
-        check_picture(&profile.avatar, &profile.avatar_type)?;
+        check_avatar(&profile.avatar, &profile.avatar_type)?;
         let command = command::Command::SetProfile(SetProfile {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: identity.user.to_string(),
+            by_device: identity.device,
             profile: Some(Profile {
                 last_seen_ms: 0,
                 ..profile
             }),
         });
-        self.change(by, command).await
+        self.propose_as(identity, command).await
     }
 }
 
-fn profile_query(by: &Identity, user: &UserId) -> shard_request::Request {
+fn profile_query(identity: &Identity, user: &UserId) -> shard_request::Request {
     shard_request::Request::ReadProfile(ReadProfile {
         user: user.to_string(),
-        by: by.user.to_string(),
+        by: identity.user.to_string(),
     })
 }
 
-fn profile_in(response: shard_response::Response) -> Result<Profile, Error> {
+fn extract_profile(response: shard_response::Response) -> Result<Profile, Error> {
     match response {
         shard_response::Response::Profile(profile) => Ok(profile),
         shard_response::Response::NoAccount(_) => Ok(Profile::default()),
-        _ => Err(unexpected()),
+        _ => Err(unexpected_response()),
     }
 }
 
 /// Rejects a picture, or the name of its type, that is too long.
-pub(super) fn check_picture(picture: &[u8], of_type: &str) -> Result<(), Error> {
-    check_length("a picture's type", of_type, TYPE_BYTES_MAX)?;
-    if picture.len() <= PICTURE_BYTES_MAX {
+pub(super) fn check_avatar(avatar: &[u8], media_type: &str) -> Result<(), Error> {
+    check_length("a picture's type", media_type, AVATAR_TYPE_BYTES_MAX)?;
+    if avatar.len() <= AVATAR_BYTES_MAX {
         Ok(())
     } else {
         Err(invalid("a picture has at most 64 KiB"))
     }
 }
 
-fn check_length(what: &str, text: &str, bytes_max: usize) -> Result<(), Error> {
+fn check_length(field: &str, text: &str, bytes_max: usize) -> Result<(), Error> {
     if text.len() <= bytes_max && !text.contains(char::is_control) {
         Ok(())
     } else {
         Err(invalid(format!(
-            "{what} has at most {bytes_max} bytes, and no line breaks"
+            "{field} has at most {bytes_max} bytes, and no line breaks"
         )))
     }
 }

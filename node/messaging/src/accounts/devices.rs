@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use roost_base::auth::{Hash, PasswordKeys};
-use roost_base::types::{UserId, check_device_name};
+use roost_base::types::{UserId, validate_device_name};
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
     AccountDevice, AddPasswordDeviceRequest, BlockedList, DeleteAccountRequest, DeviceList,
@@ -16,36 +16,36 @@ use roost_proto::storage::{
     command,
 };
 use roost_proto::v1::{Code, Error};
-use roost_state::shard::LINK_VALID_MS;
+use roost_state::shard::LINK_TTL_MS;
 
-use super::{Accounts, Identity, draw_text, ephemeral, invalid, unexpected};
+use super::{Accounts, Identity, ephemeral, invalid, random_code, unexpected_response};
 use crate::limiter::Caller;
 use crate::push;
 
 /// 60 random bits: a new device has only minutes to enter the code.
-const LINK_CODE_LETTERS: usize = 12;
+const LINK_CODE_CHARS: usize = 12;
 /// At least 128 random bits, so that nobody can guess the password from its hash.
-const PASSWORD_LETTERS: usize = 26;
+const PASSWORD_CHARS: usize = 26;
 /// Length of a registration lock, in characters.
-const LOCK_LETTERS: RangeInclusive<usize> = 6..=64;
+const LOCK_CHARS: RangeInclusive<usize> = 6..=64;
 
 impl Accounts {
     /// Draws a code with which a new device can join the account. An earlier code is no longer valid.
     ///
     /// # Errors
     /// Rejections of the shard.
-    pub async fn create_link_code(&self, by: &Identity) -> Result<LinkCode, Error> {
-        let code = draw_text(LINK_CODE_LETTERS);
-        let hash = self.secret().code_hash(by.user.as_str(), &code);
+    pub async fn create_link_code(&self, identity: &Identity) -> Result<LinkCode, Error> {
+        let code = random_code(LINK_CODE_CHARS);
+        let hash = self.secret().code_hash(identity.user.as_str(), &code);
         let command = command::Command::CreateLink(CreateLink {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: identity.user.to_string(),
+            by_device: identity.device,
             code_hash: hash.to_vec().into(),
         });
-        self.change(by, command).await?;
+        self.propose_as(identity, command).await?;
         Ok(LinkCode {
             code,
-            valid_ms: LINK_VALID_MS,
+            valid_ms: LINK_TTL_MS,
         })
     }
 
@@ -55,22 +55,24 @@ impl Accounts {
     /// `INVALID`, `ALREADY_EXISTS`, `TOO_MANY_DEVICES`.
     pub async fn add_password_device(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: AddPasswordDeviceRequest,
     ) -> Result<PasswordDevice, Error> {
-        check_device_name(&request.device_name).map_err(invalid)?;
-        let password = draw_text(PASSWORD_LETTERS);
-        let keys = PasswordKeys::of(by.user.as_str(), &password);
+        validate_device_name(&request.device_name).map_err(invalid)?;
+        let password = random_code(PASSWORD_CHARS);
+        let keys = PasswordKeys::derive(identity.user.as_str(), &password);
         let command = command::Command::AddDevice(AddDevice {
-            user: by.user.to_string(),
+            user: identity.user.to_string(),
             name: request.device_name,
             key_hash: Hash::of(&keys.client).as_bytes().to_vec().into(),
             server_key: keys.server.to_vec().into(),
-            by_device: by.device,
+            by_device: identity.device,
             has_password: true,
             ..AddDevice::default()
         });
-        let added = self.add(by.caller(), &by.user, command).await?;
+        let added = self
+            .propose_add_device(identity.caller(), &identity.user, command)
+            .await?;
         Ok(PasswordDevice {
             device: added.device,
             password,
@@ -81,12 +83,12 @@ impl Accounts {
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not answer.
-    pub async fn list_devices(&self, by: &Identity) -> Result<DeviceList, Error> {
-        let account = self.read(by).await?;
+    pub async fn list_devices(&self, identity: &Identity) -> Result<DeviceList, Error> {
+        let account = self.own_account(identity).await?;
         let devices = account.devices.into_iter().map(|device| AccountDevice {
             device: device.device,
             name: device.name,
-            is_caller: device.device == by.device,
+            is_caller: device.device == identity.device,
             has_password: device.has_password,
             last_seen_day: device.last_seen_day,
         });
@@ -102,17 +104,17 @@ impl Accounts {
     /// `INVALID`, `NOT_FOUND`, `ALREADY_EXISTS`.
     pub async fn rename_device(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: RenameDeviceRequest,
     ) -> Result<(), Error> {
-        check_device_name(&request.new_name).map_err(invalid)?;
+        validate_device_name(&request.new_name).map_err(invalid)?;
         let command = command::Command::RenameDevice(RenameDevice {
-            user: by.user.to_string(),
+            user: identity.user.to_string(),
             name: request.name,
             new_name: request.new_name,
-            by_device: by.device,
+            by_device: identity.device,
         });
-        self.change(by, command).await
+        self.propose_as(identity, command).await
     }
 
     /// Lets a push service wake the calling device when a message waits for it, or ends that.
@@ -121,18 +123,18 @@ impl Accounts {
     /// `INVALID` if this node does not call the service, or the token cannot be one.
     pub async fn set_push_target(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: SetPushTargetRequest,
     ) -> Result<(), Error> {
         let settings = &self.router.context.config.push;
-        push::check(settings, request.service(), &request.token).map_err(invalid)?;
+        push::validate_token(settings, request.service(), &request.token).map_err(invalid)?;
         let command = command::Command::SetPush(SetPush {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: identity.user.to_string(),
+            by_device: identity.device,
             service: request.service,
             token: request.token,
         });
-        self.change(by, command).await
+        self.propose_as(identity, command).await
     }
 
     /// Removes a device of the account. Succeeds if it does not exist.
@@ -141,15 +143,15 @@ impl Accounts {
     /// Rejections of the shard.
     pub async fn remove_device(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: RemoveDeviceRequest,
     ) -> Result<(), Error> {
         let command = command::Command::RemoveDevice(RemoveDevice {
-            user: by.user.to_string(),
+            user: identity.user.to_string(),
             name: request.name,
-            by_device: by.device,
+            by_device: identity.device,
         });
-        self.change(by, command).await
+        self.propose_as(identity, command).await
     }
 
     /// Blocks another user, who then sees this user offline, or ends the block.
@@ -158,21 +160,21 @@ impl Accounts {
     /// `INVALID`, and rejections of the shard.
     pub async fn set_blocked(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: SetBlockedRequest,
     ) -> Result<(), Error> {
         let peer = UserId::parse(&request.user).map_err(invalid)?;
         let command = command::Command::SetBlocked(SetBlocked {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: identity.user.to_string(),
+            by_device: identity.device,
             peer: peer.to_string(),
             blocked: request.blocked,
         });
-        self.change(by, command).await?;
+        self.propose_as(identity, command).await?;
         if request.blocked {
-            let devices = self.read(by).await?.devices;
+            let devices = self.own_account(identity).await?.devices;
             let devices = devices.iter().map(|device| device.device);
-            ephemeral::appear_offline(&self.router, by, devices.collect(), &peer).await;
+            ephemeral::appear_offline(&self.router, identity, devices.collect(), &peer).await;
         }
         Ok(())
     }
@@ -181,8 +183,8 @@ impl Accounts {
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not answer.
-    pub async fn list_blocked(&self, by: &Identity) -> Result<BlockedList, Error> {
-        let users = self.read(by).await?.blocked;
+    pub async fn list_blocked(&self, identity: &Identity) -> Result<BlockedList, Error> {
+        let users = self.own_account(identity).await?.blocked;
         Ok(BlockedList { users })
     }
 
@@ -192,20 +194,20 @@ impl Accounts {
     /// `INVALID`; `LOCKED` if the current code is missing or wrong.
     pub async fn set_registration_lock(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: SetRegistrationLockRequest,
     ) -> Result<(), Error> {
         let length = request.lock.chars().count();
-        if length != 0 && !LOCK_LETTERS.contains(&length) {
+        if length != 0 && !LOCK_CHARS.contains(&length) {
             return Err(invalid("a registration lock has 6 to 64 characters"));
         }
         let command = command::Command::SetLock(SetLock {
-            user: by.user.to_string(),
-            by_device: by.device,
-            lock_hash: self.code_hash(by, &request.lock),
-            current_hash: self.code_hash(by, &request.current),
+            user: identity.user.to_string(),
+            by_device: identity.device,
+            lock_hash: self.code_hash(identity, &request.lock),
+            current_hash: self.code_hash(identity, &request.current),
         });
-        self.change(by, command).await
+        self.propose_as(identity, command).await
     }
 
     /// Erases the account.
@@ -214,36 +216,36 @@ impl Accounts {
     /// `INVALID` if the request names another user; `LOCKED` if the code of the registration lock is missing or wrong.
     pub async fn delete_account(
         &self,
-        by: &Identity,
+        identity: &Identity,
         request: DeleteAccountRequest,
     ) -> Result<(), Error> {
-        if request.user != by.user.as_str() {
+        if request.user != identity.user.as_str() {
             return Err(invalid("the request names another user than the caller"));
         }
         let command = command::Command::RemoveAccount(RemoveAccount {
-            current_hash: self.code_hash(by, &request.lock),
+            current_hash: self.code_hash(identity, &request.lock),
             user: request.user,
-            by_device: by.device,
+            by_device: identity.device,
         });
-        self.change(by, command).await
+        self.propose_as(identity, command).await
     }
 
     /// The hash of a code that a person has entered; empty for none.
-    fn code_hash(&self, by: &Identity, code: &str) -> bytes::Bytes {
+    fn code_hash(&self, identity: &Identity, code: &str) -> bytes::Bytes {
         match code {
             "" => bytes::Bytes::new(),
             code => {
-                let hash = self.secret().code_hash(by.user.as_str(), code);
+                let hash = self.secret().code_hash(identity.user.as_str(), code);
                 hash.to_vec().into()
             }
         }
     }
 
-    async fn read(&self, by: &Identity) -> Result<AccountState, Error> {
-        let account = self.account(by.caller(), &by.user).await?;
+    async fn own_account(&self, identity: &Identity) -> Result<AccountState, Error> {
+        let account = self.account(identity.caller(), &identity.user).await?;
         let account = Some(account).filter(|it| it.exists);
         account.ok_or_else(|| {
-            client_errors::last(Code::NotFound, "the account was removed a moment ago")
+            client_errors::permanent(Code::NotFound, "the account was removed a moment ago")
         })
     }
 
@@ -256,9 +258,9 @@ impl Accounts {
         let request = shard_request::Request::ReadAccount(ReadAccount {
             user: user.to_string(),
         });
-        match self.ask(caller, user, request).await? {
+        match self.query(caller, user, request).await? {
             shard_response::Response::Account(account) => Ok(account),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 }

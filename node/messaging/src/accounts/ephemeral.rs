@@ -17,10 +17,10 @@ use roost_proto::v1::{Contact, EphemeralEvent, Presence, ephemeral_event};
 use super::Identity;
 
 /// People who are told at the same time.
-const TOLD_AT_ONCE: usize = 16;
+const FAN_OUT_CONCURRENCY: usize = 16;
 
 /// Time limit for passing on one signal.
-const LATE_AFTER: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whom a user's presence and news concern.
 pub(crate) struct Audience {
@@ -33,32 +33,32 @@ pub(crate) struct Audience {
 
 impl Audience {
     /// `None` if the user's shard does not answer.
-    pub(crate) async fn of(router: &Router, by: &Identity) -> Option<Self> {
-        let within = router.context.request_timeout;
-        let ask = |request| router.request(by.shard, request, within);
-        let contacts = ask(shard_request::Request::ReadContacts(ReadContacts {
-            user: by.user.to_string(),
-            device: by.device,
+    pub(crate) async fn load(router: &Router, identity: &Identity) -> Option<Self> {
+        let timeout = router.context.request_timeout;
+        let query = |request| router.request(identity.shard, request, timeout);
+        let contacts = query(shard_request::Request::ReadContacts(ReadContacts {
+            user: identity.user.to_string(),
+            device: identity.device,
         }));
-        let account = ask(shard_request::Request::ReadAccount(ReadAccount {
-            user: by.user.to_string(),
+        let account = query(shard_request::Request::ReadAccount(ReadAccount {
+            user: identity.user.to_string(),
         }));
         match (contacts.await, account.await) {
             (
-                Ok(shard_response::Response::Contacts(known)),
+                Ok(shard_response::Response::Contacts(list)),
                 Ok(shard_response::Response::Account(account)),
             ) => Some(Self {
-                contacts: known.contacts,
+                contacts: list.contacts,
                 blocked: account.blocked,
                 has_other_devices: account.devices.len() > 1,
-                is_attached: known.is_attached,
+                is_attached: list.is_attached,
             }),
             _ => None,
         }
     }
 
     /// Only the user's own devices.
-    pub(crate) fn alone(self) -> Self {
+    pub(crate) fn own_devices_only(self) -> Self {
         Self {
             contacts: Vec::new(),
             ..self
@@ -67,41 +67,48 @@ impl Audience {
 
     /// Tells every contact that may see when the user is online, and the user's other devices. With `asks`, they answer with their
     /// own presence. Blocked contacts see the user offline, and get no news. Returns the number and size of the signals.
-    pub(crate) async fn tell(
+    pub(crate) async fn broadcast(
         self,
         router: &Router,
-        by: &Identity,
-        said: &ephemeral_event::Event,
-        asks: bool,
+        identity: &Identity,
+        event: &ephemeral_event::Event,
+        wants_presence: bool,
     ) -> FanOut {
         // The device itself also hears of what it has published.
-        let is_presence = matches!(said, ephemeral_event::Event::Presence(_));
-        let own = (by.user.to_string(), Some(said.clone()), asks);
+        let is_presence = matches!(event, ephemeral_event::Event::Presence(_));
+        let own = (
+            identity.user.to_string(),
+            Some(event.clone()),
+            wants_presence,
+        );
         let own = (self.has_other_devices || !is_presence).then_some(own);
-        let signals = self.contacts.into_iter().filter_map(|contact| {
-            let shown = match said {
-                said if !self.blocked.contains(&contact.user) => Some(said.clone()),
+        let contact_events = self.contacts.into_iter().filter_map(|contact| {
+            let visible = match event {
+                event if !self.blocked.contains(&contact.user) => Some(event.clone()),
                 ephemeral_event::Event::Presence(_) => {
                     Some(ephemeral_event::Event::Presence(Presence::default()))
                 }
                 _ => None,
             };
-            let (shown, asks) = (
-                shown.filter(|_| contact.is_subscriber),
-                asks && contact.is_subscribed,
+            let (visible, wants_presence) = (
+                visible.filter(|_| contact.is_subscriber),
+                wants_presence && contact.is_subscribed,
             );
-            let is_needed = shown.is_some() || asks;
-            is_needed.then_some((contact.user, shown, asks))
+            let is_needed = visible.is_some() || wants_presence;
+            is_needed.then_some((contact.user, visible, wants_presence))
         });
         let mut fan_out = FanOut::default();
-        let requests = own.into_iter().chain(signals).map(|(to, said, asks)| {
-            let request = request(by, to, said, asks);
-            fan_out.entries += 1;
-            fan_out.bytes += request.encoded_len() as u64;
-            request
-        });
+        let requests = own
+            .into_iter()
+            .chain(contact_events)
+            .map(|(to, event, wants_presence)| {
+                let request = request(identity, to, event, wants_presence);
+                fan_out.entries += 1;
+                fan_out.bytes += request.encoded_len() as u64;
+                request
+            });
         stream::iter(requests)
-            .for_each_concurrent(TOLD_AT_ONCE, async |request| {
+            .for_each_concurrent(FAN_OUT_CONCURRENCY, async |request| {
                 send(router, request).await;
             })
             .await;
@@ -110,48 +117,60 @@ impl Audience {
 }
 
 /// Tells `to` that these devices of the user are offline.
-pub(super) async fn appear_offline(router: &Router, by: &Identity, devices: Vec<u32>, to: &UserId) {
+pub(super) async fn appear_offline(
+    router: &Router,
+    identity: &Identity,
+    devices: Vec<u32>,
+    to: &UserId,
+) {
     let offline = async |device| {
-        let by = Identity {
+        let identity = Identity {
             device,
-            ..by.clone()
+            ..identity.clone()
         };
-        let said = ephemeral_event::Event::Presence(Presence::default());
-        send(router, request(&by, to.to_string(), Some(said), false)).await;
+        let event = ephemeral_event::Event::Presence(Presence::default());
+        send(
+            router,
+            request(&identity, to.to_string(), Some(event), false),
+        )
+        .await;
     };
     futures::future::join_all(devices.into_iter().map(offline)).await;
 }
 
 /// A signal of this device. With `asks`, the recipient answers with the own presence.
 pub fn request(
-    by: &Identity,
+    identity: &Identity,
     to: String,
-    signal: Option<ephemeral_event::Event>,
-    asks: bool,
+    event: Option<ephemeral_event::Event>,
+    wants_presence: bool,
 ) -> EphemeralRequest {
     EphemeralRequest {
         event: Some(EphemeralEvent {
             to,
-            from: by.user.to_string(),
-            device: by.device,
-            event: signal,
+            from: identity.user.to_string(),
+            device: identity.device,
+            event,
         }),
-        wants_presence: asks,
+        wants_presence,
     }
 }
 
 /// Sends a signal. Returns how many devices it was passed to.
-pub async fn send(router: &Router, said: EphemeralRequest) -> u32 {
-    let to = said.event.as_ref().map(|signal| UserId::parse(&signal.to));
+pub async fn send(router: &Router, ephemeral: EphemeralRequest) -> u32 {
+    let to = ephemeral
+        .event
+        .as_ref()
+        .map(|event| UserId::parse(&event.to));
     let Some(Ok(to)) = to else {
         return 0;
     };
-    let request = shard_request::Request::Ephemeral(Box::new(said));
+    let request = shard_request::Request::Ephemeral(Box::new(ephemeral));
     match router
-        .request(router.shard_of(&to), request, LATE_AFTER)
+        .request(router.shard_of(&to), request, SEND_TIMEOUT)
         .await
     {
-        Ok(shard_response::Response::Ephemeral(passed)) => passed.devices,
+        Ok(shard_response::Response::Ephemeral(response)) => response.devices,
         Ok(_) => 0,
         Err(error) => {
             tracing::debug!(%error, "a signal is lost");

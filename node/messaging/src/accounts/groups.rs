@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use roost_base::types::UserId;
-use roost_client::clean_name;
+use roost_client::sanitize_display_name;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
     ChangeGroupRequest, CreateGroupRequest, GetGroupReceiptsRequest, Group, GroupInvite, GroupList,
@@ -16,18 +16,18 @@ use roost_proto::storage::{ChangeGroup, GroupEdit, command};
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::NAMES_MAX;
 
-use super::contacts::check_picture;
-use super::{Accounts, Identity, draw_text, invalid, unexpected};
+use super::contacts::check_avatar;
+use super::{Accounts, Identity, invalid, random_code, unexpected_response};
 use crate::limiter::Caller;
 
 /// Letters of the code with which people join a group, 5 bits each.
-const INVITE_LETTERS: usize = 26;
+const INVITE_CODE_CHARS: usize = 26;
 
 /// Bytes of a group's name.
 const NAME_BYTES_MAX: usize = 128;
 
 /// Pauses between the checks whether the shards of new members have responded: 5 s in all.
-const JOIN_POLLS_MS: [u64; 8] = [20, 40, 80, 160, 300, 700, 1_200, 2_500];
+const JOIN_POLL_DELAYS_MS: [u64; 8] = [20, 40, 80, 160, 300, 700, 1_200, 2_500];
 
 impl Accounts {
     /// Creates a group, or finds the one that an earlier attempt has created.
@@ -36,25 +36,26 @@ impl Accounts {
     /// `INVALID`, also for too many members, `ALREADY_EXISTS`, and rejections of the shard.
     pub async fn create_group(
         &self,
-        by: &Identity,
+        actor: &Identity,
         request: CreateGroupRequest,
     ) -> Result<Group, Error> {
-        let name = checked_name(&request.name)?;
-        check_names(request.members.len())?;
+        let name = validate_group_name(&request.name)?;
+        validate_user_count(request.members.len())?;
         if name.is_empty() {
             return Err(invalid("a group needs a name"));
         }
-        let group = parse(&request.group)?;
+        let group = parse_group_id(&request.group)?;
         let edit = GroupEdit {
             name,
-            add: parsed(&request.members)?,
+            add: normalize_user_ids(&request.members)?,
             ..GroupEdit::default()
         };
-        self.act(by, &group, Action::Create(edit)).await?;
-        let created = self.group(by, &request.group).await;
+        self.propose_group_action(actor, &group, Action::Create(edit))
+            .await?;
+        let created = self.group(actor, &request.group).await;
         created.map_err(|error| match error.code() {
             Code::NotFound => {
-                client_errors::last(Code::AlreadyExists, "another group has this address")
+                client_errors::permanent(Code::AlreadyExists, "another group has this address")
             }
             _ => error,
         })
@@ -66,24 +67,25 @@ impl Accounts {
     /// `INVALID`, `NOT_FOUND` for somebody who is not a member, `FORBIDDEN` without the right, `QUEUE_FULL` for too many members.
     pub async fn change_group(
         &self,
-        by: &Identity,
+        actor: &Identity,
         request: ChangeGroupRequest,
     ) -> Result<(), Error> {
-        let name = checked_name(&request.name)?;
-        check_names(request.add.len() + request.remove.len() + request.roles.len())?;
+        let name = validate_group_name(&request.name)?;
+        validate_user_count(request.add.len() + request.remove.len() + request.roles.len())?;
         if let Some(new) = &request.avatar {
-            check_picture(&new.avatar, &new.avatar_type)?;
+            check_avatar(&new.avatar, &new.avatar_type)?;
         }
-        let group = parse(&request.group)?;
+        let group = parse_group_id(&request.group)?;
         let edit = GroupEdit {
             name,
-            add: parsed(&request.add)?,
-            remove: parsed(&request.remove)?,
+            add: normalize_user_ids(&request.add)?,
+            remove: normalize_user_ids(&request.remove)?,
             roles: request.roles,
             only_admins_post: request.only_admins_post,
             avatar: request.avatar,
         };
-        self.act(by, &group, Action::Edit(edit)).await
+        self.propose_group_action(actor, &group, Action::Edit(edit))
+            .await
     }
 
     /// Makes a code with which anybody may join a group. Only its hash is kept.
@@ -92,13 +94,14 @@ impl Accounts {
     /// As [`Accounts::change_group`].
     pub async fn create_group_invite(
         &self,
-        by: &Identity,
+        actor: &Identity,
         group: &str,
     ) -> Result<GroupInvite, Error> {
-        let id = parse(group)?;
-        let code = draw_text(INVITE_LETTERS);
+        let id = parse_group_id(group)?;
+        let code = random_code(INVITE_CODE_CHARS);
         let hash = self.secret().code_hash(group, &code).to_vec();
-        self.act(by, &id, Action::Invite(hash.into())).await?;
+        self.propose_group_action(actor, &id, Action::Invite(hash.into()))
+            .await?;
         Ok(GroupInvite { code })
     }
 
@@ -108,14 +111,15 @@ impl Accounts {
     /// `NOT_FOUND` if the code is not valid, `QUEUE_FULL` for too many members.
     pub async fn join_group(
         &self,
-        by: &Identity,
+        actor: &Identity,
         request: JoinGroupRequest,
     ) -> Result<Group, Error> {
         let JoinGroupRequest { group, code } = request;
-        let id = parse(&group)?;
+        let id = parse_group_id(&group)?;
         let hash = self.secret().code_hash(&group, &code).to_vec();
-        self.act(by, &id, Action::Join(hash.into())).await?;
-        self.group(by, &group).await
+        self.propose_group_action(actor, &id, Action::Join(hash.into()))
+            .await?;
+        self.group(actor, &group).await
     }
 
     /// Changes a group of the app for one of its services, and creates the group if there is none.
@@ -126,29 +130,31 @@ impl Accounts {
     /// `UNAVAILABLE` if the shard of a new member does not respond in time.
     pub async fn manage_group(
         &self,
-        by: &Identity,
+        actor: &Identity,
         group: &UserId,
         edit: GroupEdit,
     ) -> Result<Vec<String>, Error> {
-        check_names(edit.add.len() + edit.remove.len())?;
+        validate_user_count(edit.add.len() + edit.remove.len())?;
         let added = edit.add.clone();
         let edit = GroupEdit {
-            name: checked_name(&edit.name)?,
+            name: validate_group_name(&edit.name)?,
             ..edit
         };
-        let managed = self.act(by, group, Action::Manage(edit)).await;
+        let managed = self
+            .propose_group_action(actor, group, Action::Manage(edit))
+            .await;
         managed.map_err(|error| match error.code() {
-            Code::NotFound => client_errors::last(
+            Code::NotFound => client_errors::permanent(
                 Code::NotFound,
                 "there is no such group; a new one needs a member",
             ),
             _ => error,
         })?;
-        self.not_joined(group, added).await
+        self.wait_for_joins(group, added).await
     }
 
     /// Waits until the shard of each user has decided, and returns those who are no members.
-    async fn not_joined(
+    async fn wait_for_joins(
         &self,
         group: &UserId,
         mut users: Vec<String>,
@@ -156,15 +162,15 @@ impl Accounts {
         if users.is_empty() {
             return Ok(users);
         }
-        for pause_ms in JOIN_POLLS_MS {
-            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        for delay_ms in JOIN_POLL_DELAYS_MS {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
             let request = shard_request::Request::ReadGroup(ReadGroup {
                 group: group.to_string(),
                 by: String::new(),
             });
-            let response = self.ask(Caller::Trusted, group, request).await?;
+            let response = self.query(Caller::Trusted, group, request).await?;
             let shard_response::Response::Group(Group { members, .. }) = response else {
-                return Err(unexpected());
+                return Err(unexpected_response());
             };
             let members = members.into_iter().map(|it| (it.user, it.is_invited));
             let is_invited: HashMap<_, _> = members.collect();
@@ -173,36 +179,41 @@ impl Accounts {
                 return Ok(users);
             }
         }
-        let why = "the shard of a new member has not responded yet";
-        Err(client_errors::retryable(Code::Unavailable, why, 0))
+        let reason = "the shard of a new member has not responded yet";
+        Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
-    async fn act(&self, by: &Identity, group: &UserId, action: Action) -> Result<(), Error> {
+    async fn propose_group_action(
+        &self,
+        actor: &Identity,
+        group: &UserId,
+        action: Action,
+    ) -> Result<(), Error> {
         let change = command::Command::ChangeGroup(ChangeGroup {
             group: group.to_string(),
-            by: by.user.to_string(),
+            by: actor.user.to_string(),
             action: Some(action),
         });
-        self.propose(by.caller(), group, change).await
+        self.propose(actor.caller(), group, change).await
     }
 
     /// A group with its members.
     ///
     /// # Errors
     /// `NOT_FOUND` if there is no such group, or the user is not a member.
-    pub async fn group(&self, by: &Identity, group: &str) -> Result<Group, Error> {
-        let id = parse(group)?;
+    pub async fn group(&self, actor: &Identity, group: &str) -> Result<Group, Error> {
+        let id = parse_group_id(group)?;
         let request = shard_request::Request::ReadGroup(ReadGroup {
             group: group.to_owned(),
-            by: by.user.to_string(),
+            by: actor.user.to_string(),
         });
-        match self.ask(by.caller(), &id, request).await? {
+        match self.query(actor.caller(), &id, request).await? {
             shard_response::Response::Group(group) if group.members.is_empty() => {
-                let why = "there is no such group, or you are not a member";
-                Err(client_errors::last(Code::NotFound, why))
+                let reason = "there is no such group, or you are not a member";
+                Err(client_errors::permanent(Code::NotFound, reason))
             }
             shard_response::Response::Group(group) => Ok(group),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -212,22 +223,23 @@ impl Accounts {
     /// `NOT_FOUND` if the user has not sent such a message, or it is too old.
     pub async fn group_receipts(
         &self,
-        by: &Identity,
+        actor: &Identity,
         request: GetGroupReceiptsRequest,
     ) -> Result<GroupReceipts, Error> {
-        let id = parse(&request.group)?;
+        let id = parse_group_id(&request.group)?;
         let request = shard_request::Request::ReadGroupReceipts(ReadGroupReceipts {
             group: request.group,
-            by: by.user.to_string(),
+            by: actor.user.to_string(),
             seq: request.seq,
         });
-        match self.ask(by.caller(), &id, request).await? {
-            shard_response::Response::GroupReceipts(ticks) if ticks.recipients == 0 => {
-                let why = "you have sent no such message to this group, or more than 30 days ago";
-                Err(client_errors::last(Code::NotFound, why))
+        match self.query(actor.caller(), &id, request).await? {
+            shard_response::Response::GroupReceipts(receipts) if receipts.recipients == 0 => {
+                let reason =
+                    "you have sent no such message to this group, or more than 30 days ago";
+                Err(client_errors::permanent(Code::NotFound, reason))
             }
-            shard_response::Response::GroupReceipts(ticks) => Ok(ticks),
-            _ => Err(unexpected()),
+            shard_response::Response::GroupReceipts(receipts) => Ok(receipts),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -235,40 +247,40 @@ impl Accounts {
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not answer.
-    pub async fn list_groups(&self, by: &Identity) -> Result<GroupList, Error> {
+    pub async fn list_groups(&self, actor: &Identity) -> Result<GroupList, Error> {
         let request = shard_request::Request::ReadGroups(ReadGroups {
-            user: by.user.to_string(),
+            user: actor.user.to_string(),
         });
-        match self.ask(by.caller(), &by.user, request).await? {
+        match self.query(actor.caller(), &actor.user, request).await? {
             shard_response::Response::Groups(groups) => Ok(groups),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 }
 
-fn parse(group: &str) -> Result<UserId, Error> {
+fn parse_group_id(group: &str) -> Result<UserId, Error> {
     let id = UserId::parse(group).ok();
     let id = id.filter(|id| UserId::is_group(id.as_str()));
     id.ok_or_else(|| invalid("this is no group"))
 }
 
-fn parsed(users: &[String]) -> Result<Vec<String>, Error> {
+fn normalize_user_ids(users: &[String]) -> Result<Vec<String>, Error> {
     let users = users.iter().map(|user| UserId::parse(user));
     let users = users.map(|user| user.map(|user| user.to_string()));
     users.collect::<Result<_, _>>().map_err(invalid)
 }
 
 /// Rejects a call before it costs anything. The shard rejects it, too.
-fn check_names(names: usize) -> Result<(), Error> {
-    if names <= NAMES_MAX {
+fn validate_user_count(count: usize) -> Result<(), Error> {
+    if count <= NAMES_MAX {
         Ok(())
     } else {
         Err(invalid("a call names at most 1,024 people"))
     }
 }
 
-fn checked_name(name: &str) -> Result<String, Error> {
-    let name = clean_name(name);
+fn validate_group_name(name: &str) -> Result<String, Error> {
+    let name = sanitize_display_name(name);
     if name.len() <= NAME_BYTES_MAX {
         Ok(name)
     } else {

@@ -12,7 +12,7 @@ use roost_proto::peer::{Authenticate, Authenticated, shard_request, shard_respon
 use roost_proto::storage::Device;
 use roost_proto::v1::{Code, Error};
 
-use super::{Accounts, invalid, unexpected};
+use super::{Accounts, invalid, unexpected_response};
 use crate::limiter::{Caller, Origin};
 
 /// What a client sends to prove which device it is.
@@ -92,7 +92,7 @@ impl Accounts {
         let login = self
             .log_in_from(self.origin(connection), credential)
             .await?;
-        connection.has_logged_in();
+        connection.record_login();
         Ok(login)
     }
 
@@ -103,8 +103,8 @@ impl Accounts {
     ) -> Result<(Identity, Authenticated), Error> {
         let user = UserId::parse(&credential.user).map_err(invalid)?;
         if credential.key.len() != SECRET_BYTES {
-            self.count_failed_login(origin).await;
-            return Err(client_errors::last(
+            self.record_failed_login(origin).await;
+            return Err(client_errors::permanent(
                 Code::Unauthenticated,
                 "a device key is 32 bytes",
             ));
@@ -117,27 +117,27 @@ impl Accounts {
             // Others behind the same address may have the right key.
             is_suspect: self.limiter.check(&caller, Budget::FailedLogins).is_err(),
         });
-        let shard_response::Response::Authenticated(known) =
-            self.ask(caller, &user, request).await?
+        let shard_response::Response::Authenticated(authenticated) =
+            self.query(caller, &user, request).await?
         else {
-            return Err(unexpected());
+            return Err(unexpected_response());
         };
-        if let Some(error) = known.error {
+        if let Some(error) = authenticated.error {
             if error.code() == Code::Unauthenticated {
-                self.count_failed_login(origin).await;
+                self.record_failed_login(origin).await;
             }
             return Err(error);
         }
         let identity = Identity {
             shard: self.router.shard_of(&user),
             user,
-            device: known.device,
-            has_password: known.has_password,
+            device: authenticated.device,
+            has_password: authenticated.has_password,
         };
-        Ok((identity, known))
+        Ok((identity, authenticated))
     }
 
-    pub(super) async fn count_failed_login(&self, origin: Origin) {
+    pub(super) async fn record_failed_login(&self, origin: Origin) {
         // A spent budget takes effect at the next login.
         let caller = Caller::Network(origin);
         drop(self.limiter.charge(&caller, Budget::FailedLogins, 1).await);
@@ -155,7 +155,10 @@ impl Accounts {
         let Ok(user) = UserId::parse(user) else {
             return Ok(Vec::new());
         };
-        let mut devices = self.account(self.network(connection), &user).await?.devices;
+        let mut devices = self
+            .account(self.anonymous_caller(connection), &user)
+            .await?
+            .devices;
         devices.retain(|device| !device.server_key.is_empty());
         Ok(devices)
     }
@@ -164,15 +167,15 @@ impl Accounts {
     ///
     /// # Errors
     /// As [`Accounts::log_in`]; `FORBIDDEN` for a device that logs in with a password.
-    pub async fn log_in_manager(
+    pub async fn log_in_for_management(
         &self,
         connection: &Connection,
         credential: Credential,
     ) -> Result<Identity, Error> {
         let (identity, _) = self.log_in(connection, credential).await?;
         if identity.has_password {
-            let why = "a device that logs in with a password cannot manage the account";
-            Err(client_errors::last(Code::Forbidden, why))
+            let reason = "a device that logs in with a password cannot manage the account";
+            Err(client_errors::permanent(Code::Forbidden, reason))
         } else {
             Ok(identity)
         }
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_names_the_device_and_its_key() {
+    fn parses_device_and_key_from_header() {
         let key = STANDARD.encode([0xfb; 32]);
         let text = format!("+4915100000001/7:{key}");
         for scheme in ["Basic", "basic"] {
@@ -202,8 +205,8 @@ mod tests {
     }
 
     #[test]
-    fn other_headers_are_no_credential() {
-        for wrong in [
+    fn rejects_malformed_headers() {
+        for invalid_header in [
             header("Bearer", "a/1:AAAA"),
             header("Basic", "a:AAAA"),
             header("Basic", "a/x:AAAA"),
@@ -212,7 +215,10 @@ mod tests {
             "Basic ?".to_owned(),
             "Basic".to_owned(),
         ] {
-            assert!(Credential::from_header(&wrong).is_none(), "{wrong}");
+            assert!(
+                Credential::from_header(&invalid_header).is_none(),
+                "{invalid_header}"
+            );
         }
     }
 }

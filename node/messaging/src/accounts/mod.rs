@@ -22,7 +22,7 @@ mod tests;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use jwks::KeySet;
+use jwks::JwksCache;
 pub use login::{Credential, Identity};
 use roost_base::auth::ClusterSecret;
 use roost_base::config::Sms;
@@ -40,7 +40,7 @@ pub struct Accounts {
     pub(crate) router: Arc<Router>,
     sms: Sms,
     limiter: Arc<Limiter>,
-    app_keys: Arc<KeySet>,
+    app_keys: Arc<JwksCache>,
 }
 
 impl Accounts {
@@ -51,7 +51,7 @@ impl Accounts {
         Self {
             sms: router.context.config.sms.clone(),
             limiter,
-            app_keys: KeySet::new(&router.context.config.app.jwks),
+            app_keys: JwksCache::new(&router.context.config.app.jwks),
             router,
         }
     }
@@ -61,16 +61,16 @@ impl Accounts {
     }
 
     /// Returns the payer for a client that has not logged in.
-    fn network(&self, connection: &Connection) -> Caller {
+    fn anonymous_caller(&self, connection: &Connection) -> Caller {
         Caller::Network(self.origin(connection))
     }
 
     fn origin(&self, connection: &Connection) -> Origin {
-        Origin::of(connection, &self.router.placement().secret)
+        Origin::from_connection(connection, &self.router.placement().secret)
     }
 
     /// Sends a query to the leader of the shard of `user`, at the expense of `caller`.
-    async fn ask(
+    async fn query(
         &self,
         caller: Caller,
         user: &UserId,
@@ -90,17 +90,22 @@ impl Accounts {
         let shard = self.router.shard_of(user);
         match self.limiter.propose(caller, shard, command).await? {
             outcome::Outcome::Done(_) => Ok(()),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 
     /// Proposes a change of the caller's own account.
-    async fn change(&self, by: &Identity, command: command::Command) -> Result<(), Error> {
-        self.propose(by.caller(), &by.user, command).await
+    async fn propose_as(
+        &self,
+        identity: &Identity,
+        command: command::Command,
+    ) -> Result<(), Error> {
+        self.propose(identity.caller(), &identity.user, command)
+            .await
     }
 
     /// Proposes a command that adds a device.
-    async fn add(
+    async fn propose_add_device(
         &self,
         caller: Caller,
         user: &UserId,
@@ -109,22 +114,22 @@ impl Accounts {
         let shard = self.router.shard_of(user);
         match self.limiter.propose(caller, shard, command).await? {
             outcome::Outcome::Device(device) => Ok(device),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 }
 
 /// A random text of capital letters and the digits 2 to 7, 5 bits each, which people can copy without mistakes.
-fn draw_text(length: usize) -> String {
-    const LETTERS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
-    let letters = (0..length).map(|_| LETTERS[rand::random_range(0..LETTERS.len())]);
-    letters.map(char::from).collect()
+fn random_code(length: usize) -> String {
+    const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+    let chars = (0..length).map(|_| ALPHABET[rand::random_range(0..ALPHABET.len())]);
+    chars.map(char::from).collect()
 }
 
 fn invalid(error: impl Display) -> Error {
-    client_errors::last(Code::Invalid, &error.to_string())
+    client_errors::permanent(Code::Invalid, &error.to_string())
 }
 
-fn unexpected() -> Error {
-    client_errors::last(Code::Internal, "unexpected answer from the leader")
+fn unexpected_response() -> Error {
+    client_errors::permanent(Code::Internal, "unexpected answer from the leader")
 }

@@ -8,11 +8,11 @@ use roost_proto::v1::Error;
 use super::invalid;
 
 /// Reads two letters of ISO 3166-1. The empty text is no country.
-pub(super) fn country(letters: &str) -> Result<Option<Country>, Error> {
-    if letters.is_empty() {
+pub(super) fn parse_country(iso_code: &str) -> Result<Option<Country>, Error> {
+    if iso_code.is_empty() {
         return Ok(None);
     }
-    let country = letters.to_ascii_uppercase().parse();
+    let country = iso_code.to_ascii_uppercase().parse();
     let unknown = |_| invalid("a country is two letters of ISO 3166-1, like DE");
     country.map(Some).map_err(unknown)
 }
@@ -40,8 +40,8 @@ pub fn parse(text: &str, country: Option<Country>) -> Option<UserId> {
 
 fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
     // Copied numbers contain invisible characters, such as marks for the direction of text. These and spaces are ignored.
-    let is_kept = |letter: &char| letter.is_ascii() || letter.is_alphanumeric();
-    let text: String = text.chars().filter(is_kept).collect();
+    let should_keep = |c: &char| c.is_ascii() || c.is_alphanumeric();
+    let text: String = text.chars().filter(should_keep).collect();
     let text = text.trim();
     let number = if text.starts_with('+') {
         phonenumber::parse(None, text).ok()?
@@ -49,7 +49,7 @@ fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
         phonenumber::parse(Some(country?), text).ok()?
     };
     let code = number.country().code();
-    let national = one_form(code, number.national().to_string());
+    let national = normalize_mobile_prefix(code, number.national().to_string());
     if number.extension().is_some() || !is_well_formed(code, &national) {
         return None;
     }
@@ -58,7 +58,7 @@ fn parse_once(text: &str, country: Option<Country>) -> Option<UserId> {
 
 /// Two countries have, or had, a digit before mobile numbers that only callers from abroad dial. People write their numbers with and without
 /// it.
-fn one_form(code: u16, national: String) -> String {
+fn normalize_mobile_prefix(code: u16, national: String) -> String {
     const MEXICO: u16 = 52;
     const ARGENTINA: u16 = 54;
     match (code, national.len(), national.as_bytes().first()) {
@@ -80,13 +80,13 @@ fn is_well_formed(code: u16, national: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn user(text: &str) -> Option<String> {
+    fn normalize(text: &str) -> Option<String> {
         parse(text, None).map(|user| user.to_string())
     }
 
     #[test]
-    fn a_number_has_one_form() {
-        for (text, wanted) in [
+    fn normalizes_international_formats() {
+        for (text, expected) in [
             ("+4915100000001", "+4915100000001"),
             (" +49 (0)151 0000-0001 ", "+4915100000001"),
             ("+12025550100", "+12025550100"),
@@ -103,13 +103,13 @@ mod tests {
             ("+52 1 55 1234 5678", "+525512345678"),
             ("+52 55 1234 5678", "+525512345678"),
         ] {
-            assert_eq!(user(text).as_deref(), Some(wanted), "{text}");
+            assert_eq!(normalize(text).as_deref(), Some(expected), "{text}");
         }
     }
 
     #[test]
-    fn a_number_may_be_written_as_it_is_dialled_at_home() {
-        for (text, letters, wanted) in [
+    fn parses_national_formats() {
+        for (text, iso_code, expected) in [
             ("0151 0000 0001", "DE", "+4915100000001"),
             ("151/00000001", "de", "+4915100000001"),
             ("001 202 555 0100", "DE", "+12025550100"),
@@ -118,22 +118,22 @@ mod tests {
             ("06 1234 5678", "IT", "+390612345678"),
             ("07400 123456", "GB", "+447400123456"),
         ] {
-            let user = parse(text, country(letters).ok().flatten());
-            assert_eq!(user.as_ref().map(UserId::as_str), Some(wanted), "{text}");
+            let user = parse(text, parse_country(iso_code).ok().flatten());
+            assert_eq!(user.as_ref().map(UserId::as_str), Some(expected), "{text}");
         }
-        assert!(country("Germany").is_err());
+        assert!(parse_country("Germany").is_err());
     }
 
     #[test]
-    fn a_user_is_at_home_in_the_country_of_its_number() {
-        let home = |user| UserId::parse(user).ok().as_ref().and_then(country_of);
-        assert_eq!(home("+4915100000001"), Some(Country::DE));
-        assert_eq!(home("+12025550100"), Some(Country::US));
-        assert_eq!(home("billing"), None);
+    fn derives_country_from_user_id() {
+        let home_country = |user| UserId::parse(user).ok().as_ref().and_then(country_of);
+        assert_eq!(home_country("+4915100000001"), Some(Country::DE));
+        assert_eq!(home_country("+12025550100"), Some(Country::US));
+        assert_eq!(home_country("billing"), None);
     }
 
     #[test]
-    fn other_text_is_no_number() {
+    fn rejects_invalid_numbers() {
         for text in [
             "",
             "+",
@@ -146,20 +146,25 @@ mod tests {
             "+12025550100 ext. 5",
             "+598 00000400000000",
         ] {
-            assert_eq!(user(text), None, "{text}");
+            assert_eq!(normalize(text), None, "{text}");
         }
     }
 
     /// Goal: the user id of a number never changes when it is read again. Method: the examples of all countries.
     #[test]
-    fn every_country_keeps_its_numbers() {
+    fn normalization_is_idempotent_for_every_country() {
         let mut examples = 0;
         for country in DATABASE.iter() {
             let Some(national) = country.descriptors().mobile().and_then(|d| d.example()) else {
                 continue;
             };
             let number = format!("+{}{national}", country.country_code());
-            assert_eq!(user(&number).as_deref(), Some(&*number), "{}", country.id());
+            assert_eq!(
+                normalize(&number).as_deref(),
+                Some(&*number),
+                "{}",
+                country.id()
+            );
             examples += 1;
         }
         assert!(examples > 200, "{examples}");

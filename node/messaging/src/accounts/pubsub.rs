@@ -9,10 +9,10 @@ use roost_proto::v1::{Error, PubsubEvent, ephemeral_event};
 use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 
 use super::ephemeral::Audience;
-use super::{Accounts, Identity, invalid, unexpected};
+use super::{Accounts, Identity, invalid, unexpected_response};
 
 /// The news that a user's name or picture has changed. No topic has this name.
-pub const PROFILE: &str = "roost:profile";
+pub const PROFILE_TOPIC: &str = "roost:profile";
 
 /// Bytes of the name of a topic or item.
 const NAME_BYTES_MAX: usize = 512;
@@ -37,35 +37,39 @@ impl Accounts {
     /// `INVALID`, `QUEUE_FULL` if the user has published too much, and rejections of the shard.
     pub async fn publish(
         &self,
-        by: &Identity,
+        actor: &Identity,
         item: Item,
         options: Option<TopicOptions>,
     ) -> Result<(), Error> {
-        check_name(&item.topic)?;
-        check_name(&item.id)?;
+        validate_name(&item.topic)?;
+        validate_name(&item.id)?;
         if item.payload.len() > ITEM_BYTES_MAX {
             return Err(invalid("an item has at most 96 KiB"));
         }
-        let known = match options {
+        let effective_options = match options {
             Some(_) => options,
-            None => self.topic_options(by, &item.topic).await?,
+            None => self.topic_options(actor, &item.topic).await?,
         };
-        let news = PubsubEvent {
+        let event = PubsubEvent {
             topic: item.topic.clone(),
             item: item.id.clone(),
             is_deleted: false,
         };
         let command = command::Command::Publish(Publish {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: actor.user.to_string(),
+            by_device: actor.device,
             topic: item.topic,
             item: item.id,
             payload: item.payload,
             options,
         });
-        self.change(by, command).await?;
-        if !news.item.is_empty() {
-            self.tell_news(by, news, known.unwrap_or(TOPIC_DEFAULT).access());
+        self.propose_as(actor, command).await?;
+        if !event.item.is_empty() {
+            self.broadcast_pubsub_event(
+                actor,
+                event,
+                effective_options.unwrap_or(TOPIC_DEFAULT).access(),
+            );
         }
         Ok(())
     }
@@ -74,25 +78,30 @@ impl Accounts {
     ///
     /// # Errors
     /// Rejections of the shard.
-    pub async fn retract(&self, by: &Identity, topic: String, item: String) -> Result<(), Error> {
-        check_name(&topic)?;
-        check_name(&item)?;
-        let Some(known) = self.topic_options(by, &topic).await? else {
+    pub async fn retract(
+        &self,
+        actor: &Identity,
+        topic: String,
+        item: String,
+    ) -> Result<(), Error> {
+        validate_name(&topic)?;
+        validate_name(&item)?;
+        let Some(options) = self.topic_options(actor, &topic).await? else {
             return Ok(());
         };
-        let news = PubsubEvent {
+        let event = PubsubEvent {
             topic: topic.clone(),
             item: item.clone(),
             is_deleted: true,
         };
         let command = command::Command::Retract(Retract {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: actor.user.to_string(),
+            by_device: actor.device,
             topic,
             item,
         });
-        self.change(by, command).await?;
-        self.tell_news(by, news, known.access());
+        self.propose_as(actor, command).await?;
+        self.broadcast_pubsub_event(actor, event, options.access());
         Ok(())
     }
 
@@ -102,16 +111,16 @@ impl Accounts {
     /// `UNAVAILABLE` if the shard does not answer.
     pub async fn topic_options(
         &self,
-        by: &Identity,
+        actor: &Identity,
         topic: &str,
     ) -> Result<Option<TopicOptions>, Error> {
-        let wanted = ReadPublished {
+        let query = ReadPublished {
             topics: vec![topic.to_owned()],
             // No item has an empty id.
             items: vec![String::new()],
             ..ReadPublished::default()
         };
-        let published = self.published(by, &by.user, wanted).await?;
+        let published = self.read_published(actor, &actor.user, query).await?;
         let mut topics = published.topics.into_iter();
         Ok(topics.next().and_then(|topic| topic.options))
     }
@@ -120,21 +129,21 @@ impl Accounts {
     ///
     /// # Errors
     /// `UNAVAILABLE` if the user's shard does not answer.
-    pub async fn published(
+    pub async fn read_published(
         &self,
-        by: &Identity,
+        actor: &Identity,
         user: &UserId,
-        wanted: ReadPublished,
+        query: ReadPublished,
     ) -> Result<Published, Error> {
         let request = shard_request::Request::ReadPublished(ReadPublished {
             user: user.to_string(),
-            by: by.user.to_string(),
-            ..wanted
+            by: actor.user.to_string(),
+            ..query
         });
-        match self.ask(by.caller(), user, request).await? {
+        match self.query(actor.caller(), user, request).await? {
             shard_response::Response::Published(published) => Ok(published),
             shard_response::Response::NoAccount(_) => Ok(Published::default()),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -142,20 +151,25 @@ impl Accounts {
     ///
     /// # Errors
     /// `INVALID` if the note is too long, and rejections of the shard.
-    pub async fn set_note(&self, by: &Identity, topic: &str, text: String) -> Result<(), Error> {
-        let (user, item) = (by.user.to_string(), by.device.to_string());
+    pub async fn set_device_note(
+        &self,
+        actor: &Identity,
+        topic: &str,
+        text: String,
+    ) -> Result<(), Error> {
+        let (user, item) = (actor.user.to_string(), actor.device.to_string());
         let topic = topic.to_owned();
         let command = if text.is_empty() {
             command::Command::Retract(Retract {
                 user,
-                by_device: by.device,
+                by_device: actor.device,
                 topic,
                 item,
             })
         } else {
             command::Command::Publish(Publish {
                 user,
-                by_device: by.device,
+                by_device: actor.device,
                 topic,
                 item,
                 payload: text,
@@ -163,47 +177,52 @@ impl Accounts {
             })
         };
         // The server decides when notes are written.
-        self.change(&by.without_device(), command).await
+        self.propose_as(&actor.without_device(), command).await
     }
 
     /// The device's note for itself. Empty if there is none.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the shard does not answer.
-    pub async fn note(&self, by: &Identity, topic: &str) -> Result<String, Error> {
-        let wanted = ReadPublished {
+    pub async fn device_note(&self, actor: &Identity, topic: &str) -> Result<String, Error> {
+        let query = ReadPublished {
             topics: vec![topic.to_owned()],
-            items: vec![by.device.to_string()],
+            items: vec![actor.device.to_string()],
             ..ReadPublished::default()
         };
-        let published = self.published(by, &by.user, wanted).await?;
+        let published = self.read_published(actor, &actor.user, query).await?;
         let mut items = published.topics.into_iter().flat_map(|topic| topic.items);
         Ok(items.next().map_or_else(String::new, |item| item.payload))
     }
 
     /// Tells the connected devices of all users who may read the news, in the background. While the
     /// user's fan-out rate is in debt, the signals are dropped.
-    pub(super) fn tell_news(&self, by: &Identity, news: PubsubEvent, access: Access) {
-        let (router, by) = (Arc::clone(&self.router), by.clone());
-        let (limiter, user) = (Arc::clone(&self.limiter), by.user.clone());
-        let stopping = router.context.shutdown.clone();
-        let telling = async move {
-            let Some(audience) = Audience::of(&router, &by).await else {
+    pub(super) fn broadcast_pubsub_event(
+        &self,
+        actor: &Identity,
+        event: PubsubEvent,
+        access: Access,
+    ) {
+        let (router, actor) = (Arc::clone(&self.router), actor.clone());
+        let (limiter, user) = (Arc::clone(&self.limiter), actor.user.clone());
+        let shutdown = router.context.shutdown.clone();
+        let broadcast = async move {
+            let Some(audience) = Audience::load(&router, &actor).await else {
                 return FanOut::default();
             };
             let audience = match access {
-                Access::Owner | Access::Unspecified => audience.alone(),
+                Access::Owner | Access::Unspecified => audience.own_devices_only(),
                 Access::Contacts | Access::Public => audience,
             };
-            let news = ephemeral_event::Event::Pubsub(news);
-            audience.tell(&router, &by, &news, false).await
+            let event = ephemeral_event::Event::Pubsub(event);
+            audience.broadcast(&router, &actor, &event, false).await
         };
-        let telling = async move { drop(limiter.broadcast(&user, telling).await) };
-        tokio::spawn(async move { stopping.run_until_cancelled(telling).await });
+        let broadcast = async move { drop(limiter.broadcast(&user, broadcast).await) };
+        tokio::spawn(async move { shutdown.run_until_cancelled(broadcast).await });
     }
 }
 
-fn check_name(name: &str) -> Result<(), Error> {
+fn validate_name(name: &str) -> Result<(), Error> {
     if name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control) {
         Ok(())
     } else {

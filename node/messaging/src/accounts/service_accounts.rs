@@ -11,10 +11,10 @@ use roost_proto::storage::{ChangeService, Read, Scope, Service, ServiceChange, c
 use roost_proto::v1::{Code, Error, ReadMark};
 
 use super::{Accounts, Credential, Identity};
-use crate::limiter::{Caller, too_many};
+use crate::limiter::{Caller, too_many_requests};
 
 /// Advised pause after too many wrong tokens from one network.
-const WRONG_TOKENS_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
+const INVALID_TOKEN_RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Accounts {
     /// Checks the token of a service, `SERVICE.SECRET`, and one of its rights. Wrong tokens count like failed logins.
@@ -26,42 +26,47 @@ impl Accounts {
         &self,
         connection: &Connection,
         token: &str,
-        right: Scope,
+        scope: Scope,
     ) -> Result<Identity, Error> {
         let (origin, budget) = (self.origin(connection), Budget::FailedLogins);
         let caller = Caller::Network(origin);
         if self.limiter.check(&caller, budget).is_err() {
-            return Err(too_many(&caller, budget, WRONG_TOKENS_PAUSE));
+            return Err(too_many_requests(
+                &caller,
+                budget,
+                INVALID_TOKEN_RETRY_AFTER,
+            ));
         }
-        let wrong = async || {
-            self.count_failed_login(origin).await;
-            let why = "this needs the header `authorization: Bearer TOKEN`, with a valid token of `roost account token`";
-            Err(client_errors::last(Code::Unauthenticated, why))
+        let reject = async || {
+            self.record_failed_login(origin).await;
+            let reason = "this needs the header `authorization: Bearer TOKEN`, with a valid token of `roost account token`";
+            Err(client_errors::permanent(Code::Unauthenticated, reason))
         };
         let name = token.rsplit_once('.').map(|(name, _)| name);
         let name = name.filter(|name| UserId::is_service(name));
         let Some(user) = name.and_then(|name| UserId::parse(name).ok()) else {
-            return wrong().await;
+            return reject().await;
         };
-        let by = self.without_device(user);
-        let account = self.account(by.caller(), &by.user).await?;
+        let identity = self.deviceless_identity(user);
+        let account = self.account(identity.caller(), &identity.user).await?;
         let hash = Some(Hash::of(token.as_bytes()));
         let tokens = account.service.as_ref().map_or(&[][..], |it| &it.tokens);
-        let Some(known) = tokens.iter().find(|it| Hash::stored(&it.hash) == hash) else {
-            return wrong().await;
+        let Some(stored_token) = tokens.iter().find(|it| Hash::from_stored(&it.hash) == hash)
+        else {
+            return reject().await;
         };
-        let has_right = known.scopes().any(|own| own == right);
+        let has_scope = stored_token.scopes().any(|granted| granted == scope);
         connection.trust();
         if account.suspended {
-            return Err(client_errors::last(
+            return Err(client_errors::permanent(
                 Code::Suspended,
                 "the service is suspended",
             ));
         }
-        let why = "the token lacks the right for this call; see `roost account token --help`";
-        has_right
-            .then_some(by)
-            .ok_or_else(|| client_errors::last(Code::Forbidden, why))
+        let reason = "the token lacks the right for this call; see `roost account token --help`";
+        has_scope
+            .then_some(identity)
+            .ok_or_else(|| client_errors::permanent(Code::Forbidden, reason))
     }
 
     /// The credential of the device as which nodes act for a service.
@@ -80,19 +85,19 @@ impl Accounts {
     /// As [`Accounts::log_in`], and the first rejection of a mark.
     pub async fn mark_read(&self, service: &UserId, marks: Vec<ReadMark>) -> Result<(), Error> {
         let credential = self.service_credential(service);
-        let (by, known) = self.log_in(&Connection::default(), credential).await?;
-        let marked = marks.into_iter().map(|mark| {
+        let (identity, authenticated) = self.log_in(&Connection::default(), credential).await?;
+        let proposals = marks.into_iter().map(|mark| {
             let read = command::Command::Read(Read {
                 user: service.to_string(),
-                device: by.device,
+                device: identity.device,
                 from: mark.from,
                 up_to: mark.up_to,
                 message_ref: mark.message_ref,
-                copies: known.has_other_devices,
+                copies: authenticated.has_other_devices,
             });
-            self.change(&by, read)
+            self.propose_as(&identity, read)
         });
-        join_all(marked).await.into_iter().collect()
+        join_all(proposals).await.into_iter().collect()
     }
 
     /// Changes a service for an administrator.
@@ -120,7 +125,7 @@ impl Accounts {
     pub async fn service(&self, user: &UserId) -> Result<ChangeServiceResponse, Error> {
         let service = self.account(Caller::Trusted, user).await?.service;
         let service: Service =
-            service.ok_or_else(|| client_errors::last(Code::NotFound, "no such service"))?;
+            service.ok_or_else(|| client_errors::permanent(Code::NotFound, "no such service"))?;
         let salt = service.webhook.as_ref().map(|webhook| webhook.salt);
         let secret = salt.map(|salt| self.secret().webhook_secret(user.as_str(), salt));
         Ok(ChangeServiceResponse {

@@ -2,7 +2,7 @@
 
 use roost_base::auth::{ClusterSecret, DeviceKey, Hash, SECRET_BYTES};
 use roost_base::config::SmsProvider;
-use roost_base::types::{UserId, check_device_name};
+use roost_base::types::{UserId, validate_device_name};
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_proto::accounts::{
@@ -10,7 +10,7 @@ use roost_proto::accounts::{
 };
 use roost_proto::storage::{AddDevice, DeviceOutcome, Register, RequestPin, command};
 use roost_proto::v1::{Code, Error};
-use roost_state::shard::PIN_VALID_MS;
+use roost_state::shard::PIN_TTL_MS;
 
 use super::{Accounts, invalid, phone};
 use crate::limiter::Caller;
@@ -26,14 +26,14 @@ impl Accounts {
         request: RequestPinRequest,
     ) -> Result<RequestPinResponse, Error> {
         if self.sms.provider == SmsProvider::Off {
-            let why = "this server sends no PINs; its administrator adds accounts";
-            return Err(client_errors::last(Code::SignUpDisabled, why));
+            let reason = "this server sends no PINs; its administrator adds accounts";
+            return Err(client_errors::permanent(Code::SignUpDisabled, reason));
         }
-        let phone = phone::parse(&request.phone, phone::country(&request.country)?)
+        let phone = phone::parse(&request.phone, phone::parse_country(&request.country)?)
             .ok_or_else(|| invalid("not a phone number with country code, like +4915112345678"))?;
         if !self.sms.allows(phone.as_str()) {
-            let why = "this server sends no PINs to this country";
-            return Err(client_errors::last(Code::SignUpDisabled, why));
+            let reason = "this server sends no PINs to this country";
+            return Err(client_errors::permanent(Code::SignUpDisabled, reason));
         }
         if request.secret.len() != SECRET_BYTES {
             return Err(invalid(
@@ -43,18 +43,18 @@ impl Accounts {
         let origin = self.origin(connection);
         let command = command::Command::RequestPin(RequestPin {
             user: phone.to_string(),
-            request: request_of(&request.secret),
+            request: pin_request_id(&request.secret),
             network: origin.network,
             call: rand::random(),
         });
         match self.propose(Caller::Network(origin), &phone, command).await {
             // An earlier call with the same secret has sent the PIN.
             Err(error) if error.code() == Code::AlreadyExists => {}
-            requested => requested?,
+            result => result?,
         }
         Ok(RequestPinResponse {
             user: phone.to_string(),
-            valid_ms: PIN_VALID_MS,
+            valid_ms: PIN_TTL_MS,
         })
     }
 
@@ -68,11 +68,12 @@ impl Accounts {
         request: VerifyPinRequest,
     ) -> Result<Registration, Error> {
         let user = UserId::parse(&request.user).map_err(invalid)?;
-        let key_hash = new_device(&request.device_name, &request.key, &request.server_key)?;
-        let command = register(&self.secret(), request, key_hash);
+        let key_hash =
+            validate_new_device(&request.device_name, &request.key, &request.server_key)?;
+        let command = register_command(&self.secret(), request, key_hash);
         let added = self
-            .add(
-                self.network(connection),
+            .propose_add_device(
+                self.anonymous_caller(connection),
                 &user,
                 command::Command::Register(command),
             )
@@ -89,12 +90,13 @@ impl Accounts {
         connection: &Connection,
         request: LinkDeviceRequest,
     ) -> Result<Registration, Error> {
-        let country = phone::country(&request.country)?;
+        let country = phone::parse_country(&request.country)?;
         let number = country.and_then(|_| phone::parse(&request.user, country));
         let user = number.map_or_else(|| UserId::parse(&request.user), Ok);
         let user = user.map_err(invalid)?;
-        let key_hash = new_device(&request.device_name, &request.key, &request.server_key)?;
-        let code = plain(&request.code);
+        let key_hash =
+            validate_new_device(&request.device_name, &request.key, &request.server_key)?;
+        let code = normalize_code(&request.code);
         let command = command::Command::AddDevice(AddDevice {
             user: user.to_string(),
             name: request.device_name,
@@ -107,19 +109,21 @@ impl Accounts {
                 .into(),
             ..AddDevice::default()
         });
-        let added = self.add(self.network(connection), &user, command).await?;
+        let added = self
+            .propose_add_device(self.anonymous_caller(connection), &user, command)
+            .await?;
         Ok(registration(&user, added))
     }
 }
 
 /// The id of a request for a PIN. Only the requester knows the secret that it is made of.
-fn request_of(secret: &[u8]) -> bytes::Bytes {
+fn pin_request_id(secret: &[u8]) -> bytes::Bytes {
     Hash::of(secret).as_bytes().to_vec().into()
 }
 
 /// Checks a new device's name and keys. Returns the hash of `key`.
-fn new_device(name: &str, key: &[u8], server_key: &[u8]) -> Result<bytes::Bytes, Error> {
-    check_device_name(name).map_err(invalid)?;
+fn validate_new_device(name: &str, key: &[u8], server_key: &[u8]) -> Result<bytes::Bytes, Error> {
+    validate_device_name(name).map_err(invalid)?;
     let key = DeviceKey::parse(key).map_err(invalid)?;
     if !server_key.is_empty() {
         DeviceKey::parse(server_key).map_err(invalid)?;
@@ -128,9 +132,13 @@ fn new_device(name: &str, key: &[u8], server_key: &[u8]) -> Result<bytes::Bytes,
 }
 
 /// The command for a try to enter a PIN. It is the same for the same input, so that a repeated call counts as one try.
-fn register(secret: &ClusterSecret, input: VerifyPinRequest, key_hash: bytes::Bytes) -> Register {
-    let request = request_of(&input.secret);
-    let entered: [&[u8]; 5] = [
+fn register_command(
+    secret: &ClusterSecret,
+    input: VerifyPinRequest,
+    key_hash: bytes::Bytes,
+) -> Register {
+    let request = pin_request_id(&input.secret);
+    let fields: [&[u8]; 5] = [
         &request,
         input.pin.trim().as_bytes(),
         input.lock.as_bytes(),
@@ -142,7 +150,7 @@ fn register(secret: &ClusterSecret, input: VerifyPinRequest, key_hash: bytes::By
         lock => secret.code_hash(&input.user, lock).to_vec().into(),
     };
     Register {
-        attempt: secret.number("attempt", &entered),
+        attempt: secret.hash_u64("attempt", &fields),
         pin_hash: secret
             .code_hash(&input.user, input.pin.trim())
             .to_vec()
@@ -157,9 +165,9 @@ fn register(secret: &ClusterSecret, input: VerifyPinRequest, key_hash: bytes::By
 }
 
 /// A code as the server has drawn it, from one that a person has typed.
-fn plain(code: &str) -> String {
-    let letters = code.chars().filter(char::is_ascii_alphanumeric);
-    letters.map(|letter| letter.to_ascii_uppercase()).collect()
+fn normalize_code(code: &str) -> String {
+    let chars = code.chars().filter(char::is_ascii_alphanumeric);
+    chars.map(|c| c.to_ascii_uppercase()).collect()
 }
 
 fn registration(user: &UserId, added: DeviceOutcome) -> Registration {

@@ -2,7 +2,7 @@
 
 use roost_base::auth::{Hash, PasswordKeys};
 use roost_base::config::SmsProvider;
-use roost_cluster::testing::{SHARD, Script, answered, command_of, router};
+use roost_cluster::testing::{MockPeers, SHARD, outcome_response, proposed_command, router};
 use roost_proto::accounts::{
     AddPasswordDeviceRequest, LinkDeviceRequest, RequestPinRequest, VerifyPinRequest,
 };
@@ -16,7 +16,7 @@ use super::*;
 const ANN: &str = "+4915100000001";
 
 /// Accounts of a cluster with text messages, whose shards carry out every command.
-fn accounts(script: &Arc<Script>) -> Accounts {
+fn accounts(script: &Arc<MockPeers>) -> Accounts {
     Accounts {
         sms: Sms {
             provider: SmsProvider::Webhook,
@@ -26,16 +26,18 @@ fn accounts(script: &Arc<Script>) -> Accounts {
     }
 }
 
-fn willing() -> Arc<Script> {
-    Arc::new(Script::new(|_, request| match command_of(request)? {
-        command::Command::Register(_) | command::Command::AddDevice(_) => {
-            answered(outcome::Outcome::Device(DeviceOutcome {
-                device: 1,
-                incarnation: 1,
-                is_pin_verified: false,
-            }))
+fn accepting_shard() -> Arc<MockPeers> {
+    Arc::new(MockPeers::new(|_, request| {
+        match proposed_command(request)? {
+            command::Command::Register(_) | command::Command::AddDevice(_) => {
+                outcome_response(outcome::Outcome::Device(DeviceOutcome {
+                    device: 1,
+                    incarnation: 1,
+                    is_pin_verified: false,
+                }))
+            }
+            _ => outcome_response(outcome::Outcome::Done(Done { more: false })),
         }
-        _ => answered(outcome::Outcome::Done(Done { more: false })),
     }))
 }
 
@@ -50,8 +52,8 @@ fn ann() -> Identity {
 
 /// Goal: the shard can compare a PIN, and recognises a repeated try, but gets neither the PIN nor the secret.
 #[tokio::test(start_paused = true)]
-async fn the_shard_gets_no_pin() {
-    let script = willing();
+async fn shard_never_sees_pin_or_secret() {
+    let script = accepting_shard();
     let accounts = accounts(&script);
     let connection = Connection::default();
     let secret = bytes::Bytes::from_static(&[5; 32]);
@@ -78,31 +80,31 @@ async fn the_shard_gets_no_pin() {
     let [
         command::Command::ReserveSms(_),
         command::Command::RequestPin(request),
-        tries @ ..,
+        attempts @ ..,
     ] = &proposed[..]
     else {
         panic!("{proposed:?}");
     };
     assert_eq!(request.request, Hash::of(&secret).as_bytes()[..]);
-    let tries = tries.iter().map(|command| match command {
+    let attempts = attempts.iter().map(|command| match command {
         command::Command::Register(register) => {
             assert_eq!(register.request, request.request);
             (register.pin_hash.clone(), register.attempt)
         }
         other => panic!("{other:?}"),
     });
-    let tries: Vec<(bytes::Bytes, u64)> = tries.collect();
-    assert_eq!(tries[0], tries[1]);
-    assert_eq!(tries[0].0, accounts.secret().code_hash(ANN, "00000")[..]);
-    assert!(tries[1].0 != tries[2].0 && tries[1].1 != tries[2].1);
+    let attempts: Vec<(bytes::Bytes, u64)> = attempts.collect();
+    assert_eq!(attempts[0], attempts[1]);
+    assert_eq!(attempts[0].0, accounts.secret().code_hash(ANN, "00000")[..]);
+    assert!(attempts[1].0 != attempts[2].0 && attempts[1].1 != attempts[2].1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_some_countries_sign_up() {
-    let script = willing();
+async fn sign_up_is_limited_to_allowed_countries() {
+    let script = accepting_shard();
     let mut accounts = accounts(&script);
     accounts.sms.countries = vec!["43".to_owned()];
-    let ask = async |accounts: &Accounts, phone: &str| {
+    let request_pin = async |accounts: &Accounts, phone: &str| {
         let connection = Connection::default();
         let request = RequestPinRequest {
             phone: phone.to_owned(),
@@ -112,12 +114,15 @@ async fn only_some_countries_sign_up() {
         let requested = accounts.request_pin(&connection, request);
         requested.await.map_err(|error| error.code()).err()
     };
-    assert_eq!(ask(&accounts, ANN).await, Some(Code::SignUpDisabled));
-    assert_eq!(ask(&accounts, "billing").await, Some(Code::Invalid));
-    assert_eq!(ask(&accounts, "+43 664 1234567").await, None);
+    assert_eq!(
+        request_pin(&accounts, ANN).await,
+        Some(Code::SignUpDisabled)
+    );
+    assert_eq!(request_pin(&accounts, "billing").await, Some(Code::Invalid));
+    assert_eq!(request_pin(&accounts, "+43 664 1234567").await, None);
     accounts.sms = Sms::default();
     assert_eq!(
-        ask(&accounts, "+43 664 1234567").await,
+        request_pin(&accounts, "+43 664 1234567").await,
         Some(Code::SignUpDisabled)
     );
     assert_eq!(script.proposed().len(), 2, "one text, for one request");
@@ -125,8 +130,8 @@ async fn only_some_countries_sign_up() {
 
 /// Goal: the new device's command has the hash that the old device's command has left, however a person types the code.
 #[tokio::test(start_paused = true)]
-async fn a_code_may_be_typed_in_groups() {
-    let script = willing();
+async fn link_code_ignores_case_and_separators() {
+    let script = accepting_shard();
     let accounts = accounts(&script);
     let code = accounts.create_link_code(&ann()).await.unwrap().code;
     let typed = format!("{} {}-{}", &code[..4], &code[4..8], &code[8..]).to_lowercase();
@@ -151,28 +156,28 @@ async fn a_code_may_be_typed_in_groups() {
 
 /// Goal: a client can log in with the password.
 #[tokio::test(start_paused = true)]
-async fn a_password_is_a_key() {
-    let script = willing();
+async fn generated_password_matches_stored_keys() {
+    let script = accepting_shard();
     let request = AddPasswordDeviceRequest {
         device_name: "xmpp".to_owned(),
     };
     let added = accounts(&script).add_password_device(&ann(), request).await;
-    let keys = PasswordKeys::of(ANN, &added.unwrap().password);
+    let keys = PasswordKeys::derive(ANN, &added.unwrap().password);
     let [command::Command::AddDevice(device)] = &script.proposed()[..] else {
         panic!("{:?}", script.proposed());
     };
     assert!(device.has_password && device.by_device == 1);
     let stored = Some(&*device.key_hash);
-    assert!(roost_base::auth::device_is_welcome(&keys.client, stored));
+    assert!(roost_base::auth::is_valid_device_key(&keys.client, stored));
     assert_eq!(device.server_key, keys.server[..]);
 }
 
-const RIGHT: &[u8] = &[1; 32];
-const WRONG: &[u8] = &[2; 32];
+const VALID_KEY: &[u8] = &[1; 32];
+const INVALID_KEY: &[u8] = &[2; 32];
 
 /// A shard that knows only this key, of a device with a password.
-fn with_key(key: &'static [u8]) -> Arc<Script> {
-    Arc::new(Script::new(move |_, request: &Request| {
+fn shard_with_key(key: &'static [u8]) -> Arc<MockPeers> {
+    Arc::new(MockPeers::new(move |_, request: &Request| {
         let Some(request::Request::Shard(ShardRequest {
             request: Some(shard_request::Request::Authenticate(login)),
             ..
@@ -185,15 +190,15 @@ fn with_key(key: &'static [u8]) -> Arc<Script> {
         } else {
             Code::Unauthenticated
         };
-        let unknown = || client_errors::last(code, "wrong key");
-        let known = Authenticated {
+        let unknown = || client_errors::permanent(code, "wrong key");
+        let authenticated = Authenticated {
             error: (login.key != key).then(unknown),
             has_password: true,
             ..Authenticated::default()
         };
         Some(Response {
             response: Some(response::Response::Shard(ShardResponse {
-                response: Some(shard_response::Response::Authenticated(known)),
+                response: Some(shard_response::Response::Authenticated(authenticated)),
             })),
         })
     }))
@@ -208,32 +213,32 @@ fn credential(key: &'static [u8]) -> Credential {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_device_with_a_password_manages_nothing() {
-    let accounts = accounts(&with_key(RIGHT));
+async fn password_device_cannot_manage_account() {
+    let accounts = accounts(&shard_with_key(VALID_KEY));
     let connection = Connection::default();
-    let login = accounts.log_in(&connection, credential(RIGHT)).await;
+    let login = accounts.log_in(&connection, credential(VALID_KEY)).await;
     assert!(login.unwrap().0.has_password);
-    let manager = accounts.log_in_manager(&connection, credential(RIGHT));
+    let manager = accounts.log_in_for_management(&connection, credential(VALID_KEY));
     assert_eq!(manager.await.unwrap_err().code(), Code::Forbidden);
 }
 
 /// Goal: people behind one address can log in as often as they like, and a stranger who tries keys is stopped.
 #[tokio::test(start_paused = true)]
-async fn only_failed_logins_cost_the_address() {
-    let accounts = accounts(&with_key(RIGHT));
-    let carrier = Origin::at("192.0.2.1".parse().unwrap(), &accounts.secret());
+async fn only_failed_logins_count_against_address() {
+    let accounts = accounts(&shard_with_key(VALID_KEY));
+    let carrier_nat = Origin::from_address("192.0.2.1".parse().unwrap(), &accounts.secret());
     let log_in = async |key| {
-        let login = accounts.log_in_from(carrier, credential(key)).await;
+        let login = accounts.log_in_from(carrier_nat, credential(key)).await;
         login.err().map(|error| error.code())
     };
     for _ in 0..1_000 {
-        assert_eq!(log_in(RIGHT).await, None);
+        assert_eq!(log_in(VALID_KEY).await, None);
     }
-    let mut failed = 0;
-    while log_in(WRONG).await == Some(Code::Unauthenticated) {
-        failed += 1;
+    let mut failures = 0;
+    while log_in(INVALID_KEY).await == Some(Code::Unauthenticated) {
+        failures += 1;
     }
-    assert!((100..1_000).contains(&failed), "{failed}");
-    assert_eq!(log_in(WRONG).await, Some(Code::TooManyRequests));
-    assert_eq!(log_in(RIGHT).await, None, "others behind the address");
+    assert!((100..1_000).contains(&failures), "{failures}");
+    assert_eq!(log_in(INVALID_KEY).await, Some(Code::TooManyRequests));
+    assert_eq!(log_in(VALID_KEY).await, None, "others behind the address");
 }

@@ -6,22 +6,22 @@ use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use reqwest::{ClientBuilder, NoProxy, Proxy};
 
 /// The proxy settings. They have no `Debug`, because the URLs may contain a password.
-pub(crate) struct Egress {
+pub(crate) struct EgressProxy {
     https: Option<String>,
     http: Option<String>,
     /// Hosts and networks that are called directly, separated by commas.
     bypass: String,
 }
 
-impl Egress {
+impl EgressProxy {
     pub(crate) fn from_env() -> Self {
         Self::from_variables(|name| std::env::var(name).ok())
     }
 
     /// Reads the settings through `variable`. Upper-case names win over lower-case ones.
-    pub(crate) fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Self {
+    pub(crate) fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Self {
         let read = |name: &str| {
-            let value = variable(name).or_else(|| variable(&name.to_lowercase()));
+            let value = lookup(name).or_else(|| lookup(&name.to_lowercase()));
             value.filter(|value| !value.is_empty())
         };
         let bypass = read("NO_PROXY").unwrap_or_default();
@@ -68,9 +68,9 @@ mod tests {
     use crate::jobs::http_client;
 
     /// Calls `url`, and returns the request line that arrives at `listener`.
-    async fn request_line(egress: &Egress, url: &str, listener: &TcpListener) -> String {
+    async fn request_line(egress: &EgressProxy, url: &str, listener: &TcpListener) -> String {
         let client = egress.configure(http_client::builder().tls_certs_only([]));
-        let call = client.unwrap().build().unwrap().get(url).send();
+        let request = client.unwrap().build().unwrap().get(url).send();
         let arrival = async {
             let (stream, _) = listener.accept().await.unwrap();
             BufReader::new(stream)
@@ -82,14 +82,14 @@ mod tests {
         };
         tokio::select! {
             line = arrival => line,
-            result = call => panic!("{url} went elsewhere: {result:?}"),
+            result = request => panic!("{url} went elsewhere: {result:?}"),
         }
     }
 
     #[tokio::test]
-    async fn calls_use_the_proxy_except_to_loopback() {
+    async fn requests_use_proxy_except_for_loopback() {
         let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let egress = Egress::from_variables(|name| match name {
+        let egress = EgressProxy::from_variables(|name| match name {
             "HTTPS_PROXY" | "http_proxy" => Some(format!("http://{}", proxy.local_addr().unwrap())),
             "NO_PROXY" => Some("direct.invalid".to_owned()),
             _ => None,

@@ -9,16 +9,16 @@ use ring::hmac;
 use roost_cluster::tls;
 use serde_json::Value;
 
-use super::egress_proxy::Egress;
+use super::egress_proxy::EgressProxy;
 
 /// Time-out of a connection, TLS handshake included.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time-out of a whole call.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the settings of a service cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum Unusable {
+pub enum SetupError {
     /// A file cannot be read.
     #[error("cannot read {setting} {}: {source}", path.display())]
     File {
@@ -30,14 +30,14 @@ pub enum Unusable {
         source: io::Error,
     },
     /// A file has not the content that the setting needs.
-    #[error("{setting} {} {why}", path.display())]
+    #[error("{setting} {} {reason}", path.display())]
     Content {
         /// The setting that names the file.
         setting: &'static str,
         /// The file.
         path: PathBuf,
         /// What is wrong, after the file's name.
-        why: &'static str,
+        reason: &'static str,
     },
     /// TLS cannot be set up.
     #[error(
@@ -58,7 +58,7 @@ pub enum Unusable {
 /// # Errors
 /// When TLS cannot be set up, or the proxy's URL is invalid.
 pub(crate) fn client(url: &str) -> reqwest::Result<Client> {
-    let builder = Egress::from_env().configure(builder())?;
+    let builder = EgressProxy::from_env().configure(builder())?;
     if url.starts_with("https:") {
         builder.build()
     } else {
@@ -72,7 +72,7 @@ pub(crate) fn builder() -> ClientBuilder {
     tls::install_provider();
     Client::builder()
         .connect_timeout(CONNECT_TIMEOUT)
-        .timeout(ANSWER_TIMEOUT)
+        .timeout(REQUEST_TIMEOUT)
         .redirect(redirect::Policy::none())
         .no_proxy()
 }
@@ -81,20 +81,20 @@ pub(crate) fn builder() -> ClientBuilder {
 ///
 /// # Errors
 /// When the connection breaks, or the call's time is over.
-pub(crate) async fn body(
+pub(crate) async fn read_body(
     mut response: Response,
     bytes_max: usize,
 ) -> reqwest::Result<Option<Vec<u8>>> {
     let mut body = Vec::new();
-    while let Some(part) = response
+    while let Some(chunk) = response
         .chunk()
         .await
         .map_err(reqwest::Error::without_url)?
     {
-        if body.len() + part.len() > bytes_max {
+        if body.len() + chunk.len() > bytes_max {
             return Ok(None);
         }
-        body.extend_from_slice(&part);
+        body.extend_from_slice(&chunk);
     }
     Ok(Some(body))
 }
@@ -103,17 +103,17 @@ pub(crate) async fn body(
 ///
 /// # Errors
 /// When the file cannot be read or is empty.
-pub(crate) fn read_secret(setting: &'static str, path: &Path) -> Result<String, Unusable> {
-    let text = std::fs::read_to_string(path).map_err(|source| Unusable::File {
+pub(crate) fn read_secret(setting: &'static str, path: &Path) -> Result<String, SetupError> {
+    let text = std::fs::read_to_string(path).map_err(|source| SetupError::File {
         setting,
         path: path.to_owned(),
         source,
     })?;
     match text.trim() {
-        "" => Err(Unusable::Content {
+        "" => Err(SetupError::Content {
             setting,
             path: path.to_owned(),
-            why: "is empty",
+            reason: "is empty",
         }),
         secret => Ok(secret.to_owned()),
     }
@@ -121,15 +121,16 @@ pub(crate) fn read_secret(setting: &'static str, path: &Path) -> Result<String, 
 
 /// Signs the call of a webhook. `timestamp` is in seconds since the Unix epoch; the signature covers it, so that the webhook can
 /// reject old calls.
-pub(crate) fn signed(
-    call: RequestBuilder,
+pub(crate) fn sign_request(
+    request: RequestBuilder,
     secret: &str,
     timestamp: u64,
     body: &Value,
 ) -> RequestBuilder {
     let body = body.to_string();
     let signature = signature(secret, timestamp, &body);
-    call.header(header::CONTENT_TYPE, "application/json")
+    request
+        .header(header::CONTENT_TYPE, "application/json")
         .header("Roost-Timestamp", timestamp)
         .header("Roost-Signature", format!("sha256={signature}"))
         .body(body)
@@ -152,7 +153,7 @@ mod tests {
 
     /// The expected signature is from Python's `hmac`.
     #[test]
-    fn the_signature_covers_time_and_body() {
+    fn signature_covers_timestamp_and_body() {
         let body = r#"{"id":"0a","text":"12345 is your PIN for Roost. Do not share it.","to":"+4915100000001"}"#;
         assert_eq!(
             signature("secret", 1_700_000_000, body),

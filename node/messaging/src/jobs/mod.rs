@@ -19,27 +19,27 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Jobs that one worker does at the same time. The others wait in their timetables.
-pub const WORKING_MAX: usize = 32;
+pub const CONCURRENT_JOBS_MAX: usize = 32;
 /// Attempts to record that a job is finished. After them, the job may be done again.
 const FINISH_ATTEMPTS: u32 = 3;
-const FINISH_PAUSE: Duration = Duration::from_secs(1);
+const FINISH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A service outside the cluster that does one kind of job.
-pub trait Service: Send + Sync + 'static {
+pub trait JobHandler: Send + Sync + 'static {
     /// Does a job, and counts the result.
-    fn attempt(&self, job: &ExternalJob) -> impl Future<Output = Attempt> + Send;
+    fn attempt(&self, job: &ExternalJob) -> impl Future<Output = AttemptOutcome> + Send;
 
     /// Shows how many jobs are in progress.
-    fn measure(&self, working: usize);
+    fn record_in_progress(&self, count: usize);
 }
 
 /// The result of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Attempt {
+pub enum AttemptOutcome {
     /// The job is done, or given up.
-    Ended,
+    Finished,
     /// The job is tried again at this time, in milliseconds of shard time.
-    Again(u64),
+    RetryAt(u64),
     /// The service does not know the device's token any more.
     InvalidToken,
 }
@@ -47,76 +47,76 @@ pub enum Attempt {
 /// Does one kind of job for the shards that this node leads.
 pub struct Worker<S> {
     router: Arc<Router>,
-    service: S,
+    handler: S,
     /// Jobs in progress. A leader that is elected again offers its jobs again.
-    open: Mutex<Vec<(ShardId, JobId)>>,
+    in_progress: Mutex<Vec<(ShardId, JobId)>>,
 }
 
-impl<S: Service> Worker<S> {
+impl<S: JobHandler> Worker<S> {
     /// A worker without jobs.
     #[must_use]
-    pub fn new(router: Arc<Router>, service: S) -> Self {
+    pub fn new(router: Arc<Router>, handler: S) -> Self {
         Self {
             router,
-            service,
-            open: Mutex::default(),
+            handler,
+            in_progress: Mutex::default(),
         }
     }
 
     /// Runs until `jobs` is closed.
     pub async fn run(self, jobs: mpsc::Receiver<ExternalJob>) {
         let jobs = ReceiverStream::new(jobs);
-        let work = jobs.for_each_concurrent(WORKING_MAX, |job| self.perform(job));
+        let work = jobs.for_each_concurrent(CONCURRENT_JOBS_MAX, |job| self.process(job));
         work.await;
     }
 
-    async fn perform(&self, job: ExternalJob) {
-        let place = (job.shard, job.id);
-        if !self.begin(place) {
+    async fn process(&self, job: ExternalJob) {
+        let key = (job.shard, job.id);
+        if !self.try_begin(key) {
             return;
         }
-        let attempt = self.service.attempt(&job).await;
-        self.finish(&job, attempt).await;
-        self.end(place);
+        let outcome = self.handler.attempt(&job).await;
+        self.finish(&job, outcome).await;
+        self.end(key);
     }
 
     /// False if the job is in progress already.
-    fn begin(&self, place: (ShardId, JobId)) -> bool {
-        let mut open = self.open.lock();
-        let is_new = !open.contains(&place);
+    fn try_begin(&self, key: (ShardId, JobId)) -> bool {
+        let mut in_progress = self.in_progress.lock();
+        let is_new = !in_progress.contains(&key);
         if is_new {
-            open.push(place);
-            self.service.measure(open.len());
+            in_progress.push(key);
+            self.handler.record_in_progress(in_progress.len());
         }
         is_new
     }
 
-    fn end(&self, place: (ShardId, JobId)) {
-        let mut open = self.open.lock();
-        open.retain(|other| *other != place);
-        self.service.measure(open.len());
+    fn end(&self, key: (ShardId, JobId)) {
+        let mut in_progress = self.in_progress.lock();
+        in_progress.retain(|other| *other != key);
+        self.handler.record_in_progress(in_progress.len());
     }
 
     /// Deletes the job from its timetable, or moves it to a later time.
-    async fn finish(&self, job: &ExternalJob, attempt: Attempt) {
+    async fn finish(&self, job: &ExternalJob, outcome: AttemptOutcome) {
         let finish = FinishJob {
             job: Some(job.id),
-            retry_at_ms: match attempt {
-                Attempt::Again(at_ms) => at_ms,
-                Attempt::Ended | Attempt::InvalidToken => 0,
+            retry_at_ms: match outcome {
+                AttemptOutcome::RetryAt(at_ms) => at_ms,
+                AttemptOutcome::Finished | AttemptOutcome::InvalidToken => 0,
             },
-            token_is_invalid: attempt == Attempt::InvalidToken,
+            token_is_invalid: outcome == AttemptOutcome::InvalidToken,
         };
         for _ in 0..FINISH_ATTEMPTS {
             let command = command::Command::FinishJob(finish);
-            let within = self.router.context.request_timeout;
-            match self.router.propose(job.shard, command, within).await {
+            let timeout = self.router.context.request_timeout;
+            match self.router.propose(job.shard, command, timeout).await {
                 Ok(_) => return,
                 Err(error) => {
                     tracing::warn!(shard = %job.shard, %error, "cannot finish a job; it may be done again");
                 }
             }
-            tokio::time::sleep(FINISH_PAUSE).await;
+            tokio::time::sleep(FINISH_RETRY_DELAY).await;
         }
     }
 }

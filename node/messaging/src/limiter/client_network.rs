@@ -10,7 +10,7 @@ use roost_cluster::listener::{Connection, embedded_ipv4, network_of};
 
 /// Length of an IPv6 network. Providers give up to 48 bits to one customer, who would have 65,536
 /// budgets if each prefix of 64 bits had its own.
-const NETWORK_BITS: u32 = 48;
+const IPV6_PREFIX_BITS: u32 = 48;
 
 /// The network of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,20 +24,20 @@ pub struct Origin {
 impl Origin {
     /// Returns the origin of a connection. A call within the process is not limited.
     #[must_use]
-    pub fn of(connection: &Connection, secret: &ClusterSecret) -> Self {
+    pub fn from_connection(connection: &Connection, secret: &ClusterSecret) -> Self {
         let Some(address) = connection.address else {
             return Self {
                 network: 0,
                 is_limited: false,
             };
         };
-        Self::at(address, secret)
+        Self::from_address(address, secret)
     }
 
-    pub(crate) fn at(address: IpAddr, secret: &ClusterSecret) -> Self {
-        let network = network_of(address, NETWORK_BITS);
+    pub(crate) fn from_address(address: IpAddr, secret: &ClusterSecret) -> Self {
+        let network = network_of(address, IPV6_PREFIX_BITS);
         Self {
-            network: secret.number("network", &[network.to_string().as_bytes()]),
+            network: secret.hash_u64("network", &[network.to_string().as_bytes()]),
             is_limited: is_public(address) || embedded_ipv4(address).is_some(),
         }
     }
@@ -78,14 +78,14 @@ mod tests {
     use super::*;
 
     fn origin(address: &str) -> Origin {
-        Origin::at(
+        Origin::from_address(
             address.parse().expect("an address"),
             &ClusterSecret::default(),
         )
     }
 
     #[test]
-    fn a_tunnel_counts_for_its_ipv4_address() {
+    fn tunnel_counts_as_its_ipv4_address() {
         let (six_to_four, teredo) = ("2002:c000:201:7::1", "2001:0:1:2:3:4:3fff:fdfe");
         for address in [six_to_four, teredo, "64:ff9b::c000:201"] {
             assert_eq!(origin(address), origin("192.0.2.1"), "{address}");
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_what_one_customer_may_have() {
+    fn groups_addresses_by_customer_prefix() {
         assert_eq!(origin("2001:db8:1:2::1"), origin("2001:db8:1:ffff::2"));
         assert_ne!(origin("2001:db8:1::1"), origin("2001:db8:2::1"));
         assert_eq!(origin("192.0.2.1"), origin("::ffff:192.0.2.1"));

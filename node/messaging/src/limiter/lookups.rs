@@ -16,7 +16,7 @@ use roost_proto::storage::command::Command;
 use roost_proto::v1::{Code, Error};
 use roost_state::shard::{lookup_hash, too_many_lookups};
 
-use super::{Caller, Limiter, unexpected};
+use super::{Caller, Limiter, unexpected_response};
 
 /// Time limit for reading the budget. A new leader is elected within this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,11 +45,11 @@ impl Limiter {
             return Ok(());
         };
         let unknown = self.read_lookups(user, peers, false).await?.unknown;
-        self.look_up(user, &unknown, false).await
+        self.record_lookups(user, &unknown, false).await
     }
 
     /// Returns those of `peers` that the caller may not learn about, because the budget is spent.
-    pub(super) async fn restriction(
+    pub(super) async fn load_restriction(
         &self,
         caller: &Caller,
         peers: Vec<String>,
@@ -69,7 +69,7 @@ impl Limiter {
         to: &UserId,
     ) -> Result<(), Error> {
         let caller = Caller::User(user.clone());
-        let restriction = self.restriction(&caller, vec![to.to_string()]).await?;
+        let restriction = self.load_restriction(&caller, vec![to.to_string()]).await?;
         if restriction.0.wait_ms == 0 {
             is_restricted.store(false, Ordering::Relaxed);
         }
@@ -83,7 +83,7 @@ impl Limiter {
             return Ok(false);
         }
         let state = self.read_lookups(user, vec![peer.into()], false).await?;
-        match self.look_up(user, &state.unknown, true).await {
+        match self.record_lookups(user, &state.unknown, true).await {
             Ok(()) => Ok(state.wait_ms > 0),
             Err(error) if error.code() == Code::TooManyRequests => Ok(true),
             Err(error) => Err(error),
@@ -104,12 +104,12 @@ impl Limiter {
         let shard = self.router.shard_of(user);
         match self.router.request(shard, query, READ_TIMEOUT).await {
             Ok(shard_response::Response::Lookups(state)) => Ok(state),
-            Ok(_) => Err(unexpected()),
+            Ok(_) => Err(unexpected_response()),
             Err(error) => Err(client_errors::from_router(&error)),
         }
     }
 
-    async fn look_up(
+    async fn record_lookups(
         &self,
         user: &UserId,
         peers: &[String],
@@ -125,8 +125,8 @@ impl Limiter {
             peers: peers.iter().map(hash).collect(),
             has_happened,
         });
-        let within = self.router.context.request_timeout;
-        let outcome = self.submit(self.router.shard_of(user), command, within);
+        let timeout = self.router.context.request_timeout;
+        let outcome = self.submit(self.router.shard_of(user), command, timeout);
         outcome.await.map(drop).inspect_err(|error| {
             if error.code() == Code::TooManyRequests {
                 metrics::LIMITED_CALLS.of("lookups").increment(1);

@@ -18,7 +18,7 @@ use std::time::Duration;
 pub use client_network::Origin;
 pub(crate) use client_network::is_public;
 pub(crate) use message_rates::{DeviceRate, SendRates};
-use roost_base::admission::{Budget, Effect, Reveals, Size};
+use roost_base::admission::{Budget, BudgetScope, Effect, Reveals};
 use roost_base::limits::{KeyedRateLimiter, KeyedSemaphore, Quota};
 use roost_base::types::{ShardId, UserId, user_hash};
 use roost_base::{admission, config, metrics};
@@ -55,7 +55,7 @@ pub struct Limiter {
 }
 
 /// A query that has been paid for.
-pub struct Admitted<'a> {
+pub struct AdmittedQuery<'a> {
     limiter: &'a Limiter,
     caller: &'a Caller,
     shard: ShardId,
@@ -105,7 +105,7 @@ impl Limiter {
         &'a self,
         caller: &'a Caller,
         queries: Vec<(ShardId, shard_request::Request)>,
-    ) -> Result<Vec<Admitted<'a>>, Error> {
+    ) -> Result<Vec<AdmittedQuery<'a>>, Error> {
         let costs = queries.iter().map(|(_, query)| admission::query(query));
         let (mut budgets, mut prepaid, mut checked) = (Vec::new(), Vec::new(), Vec::new());
         let mut is_large = false;
@@ -123,12 +123,12 @@ impl Limiter {
             self.charge(caller, units[0], units.len()).await?;
         }
         self.charge_lookups(caller, prepaid).await?;
-        let restriction = self.restriction(caller, checked).await?;
+        let restriction = self.load_restriction(caller, checked).await?;
         let permit = match caller.key().filter(|_| is_large) {
-            Some(who) => Some(Arc::new(self.large_calls.acquire(who).await)),
+            Some(payer) => Some(Arc::new(self.large_calls.acquire(payer).await)),
             None => None,
         };
-        let admitted = queries.into_iter().map(|(shard, query)| Admitted {
+        let admitted = queries.into_iter().map(|(shard, query)| AdmittedQuery {
             _permit: permit.clone(),
             limiter: self,
             caller,
@@ -149,17 +149,20 @@ impl Limiter {
     pub(crate) async fn broadcast(
         &self,
         user: &UserId,
-        signals: impl Future<Output = FanOut>,
+        send_events: impl Future<Output = FanOut>,
     ) -> Result<(), Error> {
         let send = async {
             Ok(Outcome {
                 outcome: None,
-                fan_out: Some(signals.await),
+                fan_out: Some(send_events.await),
             })
         };
         // A contact list can be twice as large as a group.
-        let worst = 2 * self.rates.fan_out_max(0);
-        self.rates.fan_out(user, Some(worst), send).await.map(drop)
+        let worst_case = 2 * self.rates.fan_out_max(0);
+        self.rates
+            .fan_out(user, Some(worst_case), send)
+            .await
+            .map(drop)
     }
 
     /// Charges the caller for a command, and proposes it to `shard`.
@@ -185,37 +188,41 @@ impl Limiter {
         self.charge_lookups(&caller, revealed).await?;
         let (limiter, effect) = (Arc::clone(self), cost.effect);
         // In its own task, so that a client cannot avoid the charge for an effect by disconnecting.
-        let task = tokio::spawn(async move { limiter.run(&caller, effect, shard, command).await });
-        let stopping = |_| {
+        let task = tokio::spawn(async move {
+            limiter
+                .propose_and_settle(&caller, effect, shard, command)
+                .await
+        });
+        let on_shutdown = |_| {
             Err(client_errors::retryable(
                 Code::Unavailable,
                 "the node stops",
                 0,
             ))
         };
-        task.await.unwrap_or_else(stopping)
+        task.await.unwrap_or_else(on_shutdown)
     }
 
     /// Proposes a command, and settles the cost of its effect.
-    async fn run(
+    async fn propose_and_settle(
         self: &Arc<Self>,
         caller: &Caller,
         effect: Effect,
         shard: ShardId,
         command: Command,
     ) -> Result<outcome::Outcome, Error> {
-        let within = self.router.context.request_timeout;
+        let timeout = self.router.context.request_timeout;
         let outcome = match (effect, caller) {
             (Effect::FanOut, Caller::User(user)) => {
-                let submit = self.submit(shard, command, within);
+                let submit = self.submit(shard, command, timeout);
                 self.rates.fan_out(user, None, submit).await
             }
             (Effect::Sms, _) => self.send_sms(caller, shard, command).await,
             (Effect::None, _) | (Effect::FanOut, Caller::Network(_) | Caller::Trusted) => {
-                self.submit(shard, command, within).await
+                self.submit(shard, command, timeout).await
             }
         };
-        let outcome = outcome?.outcome.ok_or_else(unexpected)?;
+        let outcome = outcome?.outcome.ok_or_else(unexpected_response)?;
         if matches!(outcome, outcome::Outcome::Device(device) if device.is_pin_verified) {
             self.reward_sign_up(caller).await;
         }
@@ -234,21 +241,21 @@ impl Limiter {
         (user, is_restricted): (&UserId, &AtomicBool),
         (to, shard): (&UserId, ShardId),
         mut batch: Send,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Outcome, Error> {
         // The rare paths are boxed, because every batch in flight has the size of this future.
         if UserId::is_group(to.as_str()) {
             let bodies = batch.items.iter().map(|item| item.body.len());
-            let worst = bodies.map(|bytes| self.rates.fan_out_max(bytes)).sum();
-            let submit = self.submit(shard, Command::Send(batch), within);
-            return Box::pin(self.rates.fan_out(user, Some(worst), submit)).await;
+            let worst_case = bodies.map(|bytes| self.rates.fan_out_max(bytes)).sum();
+            let submit = self.submit(shard, Command::Send(batch), timeout);
+            return Box::pin(self.rates.fan_out(user, Some(worst_case), submit)).await;
         }
         let mut allowed = Ok(());
         if is_restricted.load(Ordering::Relaxed) {
             allowed = Box::pin(self.check_recipient(user, is_restricted, to)).await;
             batch.is_restricted = allowed.is_err();
         }
-        let outcome = self.submit(shard, Command::Send(batch), within).await;
+        let outcome = self.submit(shard, Command::Send(batch), timeout).await;
         match &outcome {
             Ok(Outcome {
                 outcome: Some(outcome::Outcome::Send(sent)),
@@ -270,9 +277,9 @@ impl Limiter {
         &self,
         shard: ShardId,
         command: Command,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Outcome, Error> {
-        match self.router.propose(shard, command, within).await {
+        match self.router.propose(shard, command, timeout).await {
             Ok(Outcome {
                 outcome: Some(outcome::Outcome::Rejected(error)),
                 ..
@@ -293,24 +300,24 @@ impl Limiter {
         budget: Budget,
         units: usize,
     ) -> Result<(), Error> {
-        let Some(who) = caller.key() else {
+        let Some(payer) = caller.key() else {
             return Ok(());
         };
-        let request = |quota| spend(who, budget, quota, units, Mode::Try);
-        let wait = match (budget.size(), caller) {
-            (Size::PerCluster(quota), Caller::User(user)) => {
+        let request = |quota| charge_request(payer, budget, quota, units, Mode::Try);
+        let wait = match (budget.scope(), caller) {
+            (BudgetScope::PerCluster(quota), Caller::User(user)) => {
                 let shard = self.router.shard_of(user);
-                let wait = self.router.spend(shard, request(quota)).await;
+                let wait = self.router.charge(shard, request(quota)).await;
                 wait.map_err(|error| client_errors::from_router(&error))?
             }
-            (Size::PerNode(quota) | Size::PerCluster(quota), _) => {
-                Duration::from_micros(self.local.spend(&request(quota)).wait_us)
+            (BudgetScope::PerNode(quota) | BudgetScope::PerCluster(quota), _) => {
+                Duration::from_micros(self.local.handle_charge(&request(quota)).wait_us)
             }
-            (Size::Configured, _) => unreachable!("no entry names a configured budget"),
+            (BudgetScope::Configured, _) => unreachable!("no entry names a configured budget"),
         };
         match wait {
             Duration::ZERO => Ok(()),
-            wait => Err(too_many(caller, budget, wait)),
+            wait => Err(too_many_requests(caller, budget, wait)),
         }
     }
 
@@ -319,25 +326,25 @@ impl Limiter {
     /// # Errors
     /// The time until it has.
     pub(crate) fn check(&self, caller: &Caller, budget: Budget) -> Result<(), Duration> {
-        let (Some(who), Size::PerNode(quota)) = (caller.key(), budget.size()) else {
+        let (Some(payer), BudgetScope::PerNode(quota)) = (caller.key(), budget.scope()) else {
             return Ok(());
         };
-        let wait = self.local.with((who, budget as u32), |gcra, now| {
-            gcra.wait(now, quota.each, quota.burst)
+        let wait = self.local.with((payer, budget as u32), |gcra, now| {
+            gcra.wait(now, quota.unit_cost, quota.burst)
         });
         wait.is_zero().then_some(()).ok_or(wait)
     }
 
     /// Returns one unit to a per-node budget.
     fn refund(&self, caller: &Caller, budget: Budget) {
-        if let (Some(who), Size::PerNode(quota)) = (caller.key(), budget.size()) {
-            let refund = spend(who, budget, quota, 1, Mode::Refund);
-            self.local.spend(&refund);
+        if let (Some(payer), BudgetScope::PerNode(quota)) = (caller.key(), budget.scope()) {
+            let refund = charge_request(payer, budget, quota, 1, Mode::Refund);
+            self.local.handle_charge(&refund);
         }
     }
 }
 
-impl Admitted<'_> {
+impl AdmittedQuery<'_> {
     /// Sends the query to its shard's leader.
     ///
     /// # Errors
@@ -349,8 +356,8 @@ impl Admitted<'_> {
             Reveals::Nothing | Reveals::Accounts(_) => None,
         };
         let router = &self.limiter.router;
-        let within = router.context.request_timeout;
-        let response = router.request(self.shard, self.query, within).await;
+        let timeout = router.context.request_timeout;
+        let response = router.request(self.shard, self.query, timeout).await;
         let response = response.map_err(|error| client_errors::from_router(&error))?;
         if let (shard_response::Response::NoAccount(_), Some(peer), Caller::User(user)) =
             (&response, revealed, self.caller)
@@ -372,9 +379,9 @@ impl Caller {
     }
 }
 
-fn spend(who: u64, budget: Budget, quota: Quota, units: usize, mode: Mode) -> Charge {
+fn charge_request(payer: u64, budget: Budget, quota: Quota, units: usize, mode: Mode) -> Charge {
     Charge {
-        payer: who,
+        payer,
         budget: budget as u32,
         cost_us: quota.cost(units).as_micros() as u64,
         burst_us: quota.burst.as_micros() as u64,
@@ -383,16 +390,16 @@ fn spend(who: u64, budget: Budget, quota: Quota, units: usize, mode: Mode) -> Ch
 }
 
 /// Returns the error for a spent budget, and counts it in the metrics.
-pub(crate) fn too_many(caller: &Caller, budget: Budget, wait: Duration) -> Error {
+pub(crate) fn too_many_requests(caller: &Caller, budget: Budget, wait: Duration) -> Error {
     metrics::LIMITED_CALLS.of(budget.label()).increment(1);
-    let why = match caller {
+    let reason = match caller {
         Caller::Network(_) => "too many calls from this network address",
         Caller::User(_) | Caller::Trusted => "you have made too many such calls",
     };
     let wait_ms = u64::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
-    client_errors::retryable(Code::TooManyRequests, why, wait_ms)
+    client_errors::retryable(Code::TooManyRequests, reason, wait_ms)
 }
 
-fn unexpected() -> Error {
-    client_errors::last(Code::Internal, "unexpected answer from the leader")
+fn unexpected_response() -> Error {
+    client_errors::permanent(Code::Internal, "unexpected answer from the leader")
 }

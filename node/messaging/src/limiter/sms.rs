@@ -18,13 +18,13 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::{Outcome, ReserveSms};
 use roost_proto::v1::{Code, Error};
 
-use super::{Caller, Limiter, spend, too_many};
+use super::{Caller, Limiter, charge_request, too_many_requests};
 
 /// Maximum number of a network's SMS whose PINs are not verified yet.
 const UNVERIFIED_BURST: u64 = 30;
 
 /// Unverified SMS that one verified PIN pays for: its own, and one that somebody has abandoned.
-const REWARD: usize = 2;
+const VERIFIED_PIN_CREDIT: usize = 2;
 
 /// Maximum advised delay at [`UNVERIFIED_BURST`], because a neighbour may verify a PIN at any time.
 const UNVERIFIED_RETRY_MAX: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const UNVERIFIED_RETRY_MAX: Duration = Duration::from_secs(10);
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The budgets of a network, in the order in which they are charged.
-const OF_NETWORK: [Budget; 2] = [Budget::Sms, Budget::UnverifiedSms];
+const NETWORK_BUDGETS: [Budget; 2] = [Budget::Sms, Budget::UnverifiedSms];
 
 impl Limiter {
     /// Proposes a command that sends one SMS unless it is rejected.
@@ -51,10 +51,11 @@ impl Limiter {
             reserved = self.reserve_sms(caller, ledger).await;
         }
         reserved?;
-        let within = self.router.context.request_timeout;
-        let outcome = self.submit(shard, command, within).await;
+        let timeout = self.router.context.request_timeout;
+        let outcome = self.submit(shard, command, timeout).await;
         if outcome.is_err() {
-            self.refund_network(caller, ledger, &OF_NETWORK, 1).await;
+            self.refund_network(caller, ledger, &NETWORK_BUDGETS, 1)
+                .await;
             if let Err(error) = self.count_sms(ledger, true).await {
                 tracing::debug!(
                     why = error.message,
@@ -69,15 +70,16 @@ impl Limiter {
     pub(super) async fn reward_sign_up(&self, caller: &Caller) {
         self.refund(caller, Budget::PinRequests);
         self.refund(caller, Budget::PinAttempts);
-        let ledger = ShardId(u32::from(self.router.is_silent(ShardId(0))));
+        let ledger = ShardId(u32::from(self.router.is_unresponsive(ShardId(0))));
         let budgets = [Budget::UnverifiedSms];
-        self.refund_network(caller, ledger, &budgets, REWARD).await;
+        self.refund_network(caller, ledger, &budgets, VERIFIED_PIN_CREDIT)
+            .await;
     }
 
     /// Charges all budgets, or none.
     async fn reserve_sms(&self, caller: &Caller, ledger: ShardId) -> Result<(), Error> {
-        for (charged, budget) in OF_NETWORK.into_iter().enumerate() {
-            let spent = self.spend_network(caller, ledger, budget, 1, Mode::Try);
+        for (charged, budget) in NETWORK_BUDGETS.into_iter().enumerate() {
+            let spent = self.charge_network(caller, ledger, budget, 1, Mode::Try);
             let wait = match (spent.await?, budget) {
                 (Duration::ZERO, _) => continue,
                 (wait, Budget::UnverifiedSms) => wait.min(UNVERIFIED_RETRY_MAX),
@@ -85,13 +87,14 @@ impl Limiter {
             };
             // Nothing was written to a log, so waiting in line is free.
             self.refund(caller, Budget::PinRequests);
-            let charged = &OF_NETWORK[..charged];
+            let charged = &NETWORK_BUDGETS[..charged];
             self.refund_network(caller, ledger, charged, 1).await;
-            return Err(too_many(caller, budget, wait));
+            return Err(too_many_requests(caller, budget, wait));
         }
         let counted = self.count_sms(ledger, false).await;
         if matches!(&counted, Err(error) if error.code() != Code::Unavailable) {
-            self.refund_network(caller, ledger, &OF_NETWORK, 1).await;
+            self.refund_network(caller, ledger, &NETWORK_BUDGETS, 1)
+                .await;
         }
         counted
     }
@@ -110,13 +113,13 @@ impl Limiter {
         units: usize,
     ) {
         for &budget in budgets {
-            let refund = self.spend_network(caller, ledger, budget, units, Mode::Refund);
+            let refund = self.charge_network(caller, ledger, budget, units, Mode::Refund);
             // After an error the ledger gets a new leader, which starts with full budgets.
             drop(refund.await);
         }
     }
 
-    async fn spend_network(
+    async fn charge_network(
         &self,
         caller: &Caller,
         ledger: ShardId,
@@ -129,8 +132,8 @@ impl Limiter {
             Caller::Network(_) | Caller::User(_) | Caller::Trusted => return Ok(Duration::ZERO),
         };
         let quota = quota(budget, self.router.context.settings().sms.per_day_max);
-        let request = spend(network, budget, quota, units, mode);
-        let wait = self.router.spend(ledger, request).await;
+        let request = charge_request(network, budget, quota, units, mode);
+        let wait = self.router.charge(ledger, request).await;
         wait.map_err(|error| client_errors::from_router(&error))
     }
 }
@@ -146,5 +149,5 @@ fn quota(budget: Budget, per_day_max: u64) -> Quota {
         4 * tenth
     };
     let burst = u32::try_from(burst).unwrap_or(u32::MAX);
-    Quota::every(Duration::from_micros(DAY_US / tenth), burst)
+    Quota::with_period(Duration::from_micros(DAY_US / tenth), burst)
 }

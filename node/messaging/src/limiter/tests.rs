@@ -4,34 +4,39 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use roost_base::auth::ClusterSecret;
-use roost_cluster::testing::{Script, answered, command_of, counted, router_of};
+use roost_cluster::testing::{
+    MockPeers, charge_response, outcome_response, proposed_command, router_with_shards,
+};
 use roost_proto::peer::request;
 use roost_proto::storage::{DeviceOutcome, Done, Register, RequestPin};
 
 use super::*;
 
 fn network(address: &str) -> Caller {
-    let origin = Origin::at(address.parse().unwrap(), &ClusterSecret::default());
+    let origin = Origin::from_address(address.parse().unwrap(), &ClusterSecret::default());
     Caller::Network(origin)
 }
 
 /// A cluster of two shards that accepts every PIN. The shard `silent` has no leader.
-fn limiter(silent: Option<u32>) -> Arc<Limiter> {
+fn limiter(leaderless: Option<u32>) -> Arc<Limiter> {
     let budgets = KeyedRateLimiter::default();
-    let script = Script::new(move |_, request| {
-        if matches!(&request.request, Some(request::Request::Shard(to)) if Some(to.shard) == silent)
+    let script = MockPeers::new(move |_, request| {
+        if matches!(&request.request, Some(request::Request::Shard(to)) if Some(to.shard) == leaderless)
         {
             return None;
         }
-        counted(&budgets, request).or_else(|| match command_of(request)? {
-            Command::Register(_) => answered(outcome::Outcome::Device(DeviceOutcome {
+        charge_response(&budgets, request).or_else(|| match proposed_command(request)? {
+            Command::Register(_) => outcome_response(outcome::Outcome::Device(DeviceOutcome {
                 is_pin_verified: true,
                 ..DeviceOutcome::default()
             })),
-            _ => answered(outcome::Outcome::Done(Done { more: false })),
+            _ => outcome_response(outcome::Outcome::Done(Done { more: false })),
         })
     });
-    Limiter::new(router_of(2, &Arc::new(script)), &config::Session::default())
+    Limiter::new(
+        router_with_shards(2, &Arc::new(script)),
+        &config::Session::default(),
+    )
 }
 
 async fn request_pin(limiter: &Arc<Limiter>, from: &str) -> bool {
@@ -41,7 +46,7 @@ async fn request_pin(limiter: &Arc<Limiter>, from: &str) -> bool {
 }
 
 /// Returns the number of SMS that one address gets in a day, of the default 1,000.
-async fn sms_in_a_day(limiter: &Arc<Limiter>, verifies: bool) -> usize {
+async fn sms_sent_per_day(limiter: &Arc<Limiter>, verifies: bool) -> usize {
     let mut sent = 0;
     for _ in 0..24 * 60 {
         while sent < 1_000 && request_pin(limiter, "192.0.2.1").await {
@@ -58,39 +63,39 @@ async fn sms_in_a_day(limiter: &Arc<Limiter>, verifies: bool) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_network_gets_a_tenth_of_the_sms_without_verifying_pins() {
-    for silent in [None, Some(0)] {
-        let limiter = limiter(silent);
-        let sent = sms_in_a_day(&limiter, false).await;
+async fn network_without_verified_pins_gets_tenth_of_sms_budget() {
+    for leaderless in [None, Some(0)] {
+        let limiter = limiter(leaderless);
+        let sent = sms_sent_per_day(&limiter, false).await;
         assert!((100..=145).contains(&sent), "{sent} of 1,000");
         assert!(request_pin(&limiter, "192.0.2.2").await);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn verified_pins_raise_the_allowance_to_half_of_the_sms() {
-    let sent = sms_in_a_day(&limiter(None), true).await;
+async fn verified_pins_raise_allowance_to_half_of_sms_budget() {
+    let sent = sms_sent_per_day(&limiter(None), true).await;
     assert!((450..=500).contains(&sent), "{sent} of 1,000");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_network_is_told_when_to_call_again() {
+async fn rate_limited_network_gets_retry_delay() {
     let (limiter, budget) = (limiter(None), Budget::LinkAttempts);
-    let (stranger, other) = (network("192.0.2.1"), network("192.0.2.2"));
-    assert_eq!(limiter.charge(&stranger, budget, 99).await, Ok(()));
-    assert_eq!(limiter.check(&stranger, budget), Ok(()));
-    assert_eq!(limiter.charge(&stranger, budget, 1).await, Ok(()));
-    let error = limiter.charge(&stranger, budget, 1).await.unwrap_err();
-    let told = (error.code(), error.retryable, error.retry_after_ms);
-    assert_eq!(told, (Code::TooManyRequests, true, 6_000));
+    let (client, other) = (network("192.0.2.1"), network("192.0.2.2"));
+    assert_eq!(limiter.charge(&client, budget, 99).await, Ok(()));
+    assert_eq!(limiter.check(&client, budget), Ok(()));
+    assert_eq!(limiter.charge(&client, budget, 1).await, Ok(()));
+    let error = limiter.charge(&client, budget, 1).await.unwrap_err();
+    let rejection = (error.code(), error.retryable, error.retry_after_ms);
+    assert_eq!(rejection, (Code::TooManyRequests, true, 6_000));
     assert_eq!(limiter.charge(&other, budget, 1).await, Ok(()));
     tokio::time::advance(Duration::from_secs(6)).await;
-    assert_eq!(limiter.charge(&stranger, budget, 1).await, Ok(()));
-    assert!(limiter.check(&stranger, budget).is_err());
+    assert_eq!(limiter.charge(&client, budget, 1).await, Ok(()));
+    assert!(limiter.check(&client, budget).is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn signals_to_contacts_count_in_the_fan_out_rate() {
+async fn ephemeral_events_count_against_fan_out_rate() {
     let (limiter, user) = (limiter(None), UserId::parse("alice").unwrap());
     // Twice the default burst.
     let (entries, bytes) = (40_000, 0);
@@ -108,8 +113,8 @@ async fn signals_to_contacts_count_in_the_fan_out_rate() {
 /// Goal: code that serves clients cannot bypass the admission table. Method: search its sources for
 /// the router's methods that reach a shard.
 #[test]
-fn clients_reach_shards_only_through_the_limiter() {
-    const SERVING: [&str; 5] = [
+fn clients_reach_shards_only_through_limiter() {
+    const CLIENT_FACING: [&str; 5] = [
         "messaging/src/accounts",
         "messaging/src/media",
         "messaging/src/webhooks",
@@ -129,22 +134,24 @@ fn clients_reach_shards_only_through_the_limiter() {
         let text = text.replace("router()", "router");
         CALLS.iter().any(|call| text.contains(call))
     };
-    let files = SERVING.iter().flat_map(|it| files(&source.join(it)));
+    let files = CLIENT_FACING
+        .iter()
+        .flat_map(|it| list_files(&source.join(it)));
     let is_exempt = |path: &PathBuf| EXEMPT.iter().any(|it| path.starts_with(source.join(it)));
     let (exempt, bypassing): (Vec<_>, Vec<_>) = files.filter(calls_router).partition(is_exempt);
     assert!(!exempt.is_empty(), "the search finds such calls at all");
     assert_eq!(bypassing, Vec::<PathBuf>::new());
 }
 
-fn files(directory: &Path) -> Vec<PathBuf> {
+fn list_files(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).unwrap();
     let paths = paths.map(|entry| entry.unwrap().path());
-    let below = |path: PathBuf| {
+    let expand = |path: PathBuf| {
         if path.is_dir() {
-            files(&path)
+            list_files(&path)
         } else {
             vec![path]
         }
     };
-    paths.flat_map(below).collect()
+    paths.flat_map(expand).collect()
 }

@@ -20,7 +20,7 @@ use roost_cluster::tls;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-use super::{BLOCK_WITHIN, BlobKey};
+use super::{BLOCK_TIMEOUT, BlobKey};
 
 /// A larger file is uploaded in parts of this size. S3 wants at least 5 MiB.
 const PART_BYTES: usize = 8 << 20;
@@ -29,10 +29,10 @@ const PARTS_MAX: usize = 2;
 /// Concurrent requests while the files of a stopped cluster are deleted.
 const DELETIONS_MAX: usize = 16;
 /// Time limit for one request, unless `AWS_TIMEOUT` has another: a slow line needs as long for a few parts at a time.
-const REQUEST_WITHIN: (&str, &str) = ("timeout", "120 seconds");
+const REQUEST_TIMEOUT_OPTION: (&str, &str) = ("timeout", "120 seconds");
 
 /// Time between two heartbeats of a cluster.
-pub(super) const HEARTBEAT_EVERY: Duration = Duration::from_secs(600);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// A cluster without a heartbeat for this long counts as stopped.
 const STOPPED_AFTER: Duration = Duration::from_secs(3 * 3_600);
 
@@ -72,14 +72,14 @@ pub struct Bucket {
 /// When the URL or a variable is invalid.
 pub fn open_s3(url: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
     tls::install_provider();
-    let of_s3 = |(name, value): (OsString, OsString)| {
+    let aws_variable = |(name, value): (OsString, OsString)| {
         let name = name.into_string().ok()?;
         let value = value.into_string().ok()?;
         name.starts_with("AWS_").then_some((name, value))
     };
-    let (name, default) = REQUEST_WITHIN;
+    let (name, default) = REQUEST_TIMEOUT_OPTION;
     let options = std::iter::once((name.to_owned(), default.to_owned()))
-        .chain(std::env::vars_os().filter_map(of_s3));
+        .chain(std::env::vars_os().filter_map(aws_variable));
     let (store, prefix) = parse_url_opts(&Url::parse(url)?, options)?;
     Ok((store.into(), prefix))
 }
@@ -99,7 +99,7 @@ impl Bucket {
 
     /// The part of the bucket that belongs to this cluster.
     #[must_use]
-    pub fn of_cluster(self, cluster_id: &str) -> Self {
+    pub fn for_cluster(self, cluster_id: &str) -> Self {
         Self {
             prefix: self.prefix.join(cluster_id),
             ..self
@@ -116,11 +116,11 @@ impl Bucket {
             self.store.list(Some(&self.prefix)),
         );
         while let Some(object) = objects.try_next().await? {
-            let parts = self.relative(&object.location);
+            let parts = self.relative_parts(&object.location);
             let Some((cluster, rest)) = parts.split_first() else {
                 continue;
             };
-            if uuid::Uuid::try_parse(cluster).is_err() || !is_of_cluster(rest) {
+            if uuid::Uuid::try_parse(cluster).is_err() || !is_cluster_object(rest) {
                 continue;
             }
             let usage = clusters.entry(cluster.clone()).or_default();
@@ -140,9 +140,9 @@ impl Bucket {
             .store
             .list(Some(&self.prefix))
             .map_ok(|object| object.location);
-        let own =
-            objects.try_filter(|path| std::future::ready(is_of_cluster(&self.relative(path))));
-        let deletions = own.map(async |path| self.store.delete(&path?).await);
+        let owned_paths = objects
+            .try_filter(|path| std::future::ready(is_cluster_object(&self.relative_parts(path))));
+        let deletions = owned_paths.map(async |path| self.store.delete(&path?).await);
         deletions
             .buffer_unordered(DELETIONS_MAX)
             .try_collect()
@@ -154,16 +154,16 @@ impl Bucket {
         self.store.put(&path, Bytes::new().into()).await.map(drop)
     }
 
-    fn relative(&self, path: &Path) -> Vec<String> {
+    fn relative_parts(&self, path: &Path) -> Vec<String> {
         let parts = path.prefix_match(&self.prefix).into_iter().flatten();
         parts.map(|part| part.as_ref().to_owned()).collect()
     }
 
     fn path(&self, (shard, id): BlobKey) -> Path {
-        self.of_shard(shard).join(id.to_string())
+        self.shard_prefix(shard).join(id.to_string())
     }
 
-    fn of_shard(&self, shard: ShardId) -> Path {
+    fn shard_prefix(&self, shard: ShardId) -> Path {
         self.prefix.clone().join(shard.0.to_string())
     }
 
@@ -171,13 +171,13 @@ impl Bucket {
     pub(super) async fn read(&self, key: BlobKey, number: u64) -> Option<Bytes> {
         let start = number * BLOCK_BYTES as u64;
         let (path, range) = (self.path(key), start..start + BLOCK_BYTES as u64);
-        let read = timeout(BLOCK_WITHIN, self.store.get_range(&path, range)).await;
-        let why = match read {
+        let read = timeout(BLOCK_TIMEOUT, self.store.get_range(&path, range)).await;
+        let reason = match read {
             Ok(Ok(block)) => return Some(block),
             Ok(Err(error)) => error.to_string(),
-            Err(late) => late.to_string(),
+            Err(elapsed) => elapsed.to_string(),
         };
-        tracing::warn!(why, "a user's file cannot be read from the bucket");
+        tracing::warn!(reason, "a user's file cannot be read from the bucket");
         None
     }
 
@@ -191,7 +191,7 @@ impl Bucket {
     /// Deletes a file, if it is there.
     pub(super) async fn delete(&self, key: BlobKey) {
         let path = self.path(key);
-        match timeout(BLOCK_WITHIN, self.store.delete(&path)).await {
+        match timeout(BLOCK_TIMEOUT, self.store.delete(&path)).await {
             Ok(Ok(()) | Err(Error::NotFound { .. })) => {}
             failed => tracing::debug!(?failed, "a user's file is deleted from the bucket later"),
         }
@@ -199,8 +199,8 @@ impl Bucket {
 
     /// The files of a shard that were stored before this time, in milliseconds since the Unix epoch.
     pub(super) async fn list(&self, shard: ShardId, before_ms: u64) -> Result<Vec<BlobId>, Error> {
-        let of_shard = self.of_shard(shard);
-        let ids = self.store.list(Some(&of_shard)).try_filter_map(|object| {
+        let prefix = self.shard_prefix(shard);
+        let ids = self.store.list(Some(&prefix)).try_filter_map(|object| {
             let stored_ms = u64::try_from(object.last_modified.timestamp_millis());
             let id = object.location.filename().and_then(BlobId::parse);
             let id = id.filter(|_| stored_ms.is_ok_and(|at| at < before_ms));
@@ -211,7 +211,7 @@ impl Bucket {
 }
 
 /// Returns whether a cluster can have written an object with this path below its id.
-fn is_of_cluster(path: &[String]) -> bool {
+fn is_cluster_object(path: &[String]) -> bool {
     match path {
         [name] => name == HEARTBEAT,
         [shard, id] => shard.parse::<u32>().is_ok() && BlobId::parse(id).is_some(),

@@ -17,7 +17,7 @@ use std::time::Duration;
 pub use bucket::{Bucket, Usage, open_s3};
 use bytes::Bytes;
 use futures::future::join_all;
-use roost_base::limits::{KeyedSemaphore, Pace};
+use roost_base::limits::{ByteThrottle, KeyedSemaphore};
 use roost_base::types::{NodeId, ShardId, UserId};
 use roost_cluster::blobs::BlobId;
 use roost_cluster::context::NodeContext;
@@ -40,7 +40,7 @@ use crate::accounts::Identity;
 use crate::limiter::{Caller, Limiter, Origin};
 
 /// Time limit for a node to store or read one block.
-const BLOCK_WITHIN: Duration = Duration::from_secs(5);
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes of a media type.
 const TYPE_BYTES_MAX: usize = 128;
 const DIGEST_BYTES: usize = 32;
@@ -50,9 +50,9 @@ pub struct Media {
     router: Arc<Router>,
     limiter: Arc<Limiter>,
     bucket: Option<Bucket>,
-    uploads: Pace,
+    upload_throttle: ByteThrottle,
     /// Each user waits for `uploads` with one block at a time, so users get equal shares.
-    upload_turns: KeyedSemaphore<1>,
+    upload_slots: KeyedSemaphore<1>,
     transfers: Transfers,
 }
 
@@ -74,7 +74,7 @@ pub struct NewFile {
     /// Bytes of the content.
     pub size: u64,
     /// The media type.
-    pub kind: String,
+    pub media_type: String,
     /// The user or group that may read it.
     pub reader: String,
     /// SHA-256 of the content; empty if the client does not know it.
@@ -83,18 +83,19 @@ pub struct NewFile {
 
 impl NewFile {
     /// Why it cannot be uploaded.
-    fn problem(&self) -> Option<&'static str> {
-        let is_type = self.kind.len() <= TYPE_BYTES_MAX && !self.kind.contains(char::is_control);
-        let is_digest = [0, DIGEST_BYTES].contains(&self.digest.len());
-        let is_reader = self.reader.is_empty() || UserId::parse(&self.reader).is_ok();
+    fn validation_error(&self) -> Option<&'static str> {
+        let is_valid_type =
+            self.media_type.len() <= TYPE_BYTES_MAX && !self.media_type.contains(char::is_control);
+        let is_valid_digest = [0, DIGEST_BYTES].contains(&self.digest.len());
+        let is_valid_reader = self.reader.is_empty() || UserId::parse(&self.reader).is_ok();
         let problems = [
             (self.size == 0, "the file is empty"),
-            (!is_type, "this is no media type"),
-            (!is_digest, "this is no SHA-256"),
-            (!is_reader, "the file is for no user and no group"),
+            (!is_valid_type, "this is no media type"),
+            (!is_valid_digest, "this is no SHA-256"),
+            (!is_valid_reader, "the file is for no user and no group"),
         ];
         let found = problems.into_iter().find(|(is_found, _)| *is_found);
-        found.map(|(_, why)| why)
+        found.map(|(_, reason)| reason)
     }
 }
 
@@ -108,15 +109,16 @@ impl Media {
         let media = Arc::new(Self {
             router,
             limiter,
-            bucket: bucket.map(|bucket| bucket.of_cluster(&cluster_id)),
-            uploads: Pace::new(rate),
-            upload_turns: KeyedSemaphore::default(),
+            bucket: bucket.map(|bucket| bucket.for_cluster(&cluster_id)),
+            upload_throttle: ByteThrottle::new(rate),
+            upload_slots: KeyedSemaphore::default(),
             transfers: Transfers::default(),
         });
         let context = media.context();
-        let limited = Arc::clone(&media);
-        context.follow_settings(move |config| {
-            limited.uploads.set(config.media.upload_bytes_per_second)
+        let this = Arc::clone(&media);
+        context.watch_settings(move |config| {
+            this.upload_throttle
+                .set_rate(config.media.upload_bytes_per_second)
         });
         context.spawn(reconciler::run(Arc::clone(&media)));
         if media.bucket.is_some() {
@@ -139,7 +141,11 @@ impl Media {
     ///
     /// # Errors
     /// `TOO_MANY_REQUESTS` if the client has too many already. `OVERLOADED` if the node has.
-    pub fn transfer(&self, client: String, connection: &Connection) -> Result<Transfer, Error> {
+    pub fn start_transfer(
+        &self,
+        client: String,
+        connection: &Connection,
+    ) -> Result<Transfer, Error> {
         self.transfers.begin(client, connection)
     }
 
@@ -148,54 +154,64 @@ impl Media {
     ///
     /// # Errors
     /// As [`Media::transfer`].
-    pub fn transfer_by_link(
+    pub fn start_link_transfer(
         &self,
         owner: &str,
         connection: &Connection,
     ) -> Result<Transfer, Error> {
-        let origin = Origin::of(connection, &self.router.placement().secret);
+        let origin = Origin::from_connection(connection, &self.router.placement().secret);
         let client = if origin.is_limited {
             format!("links at {}", origin.network)
         } else {
             format!("links of {owner}")
         };
-        self.transfer(client, connection)
+        self.start_transfer(client, connection)
     }
 
     /// Begins an upload. Returns the file's id.
     ///
     /// # Errors
     /// `TOO_LARGE`, `INVALID`, `QUEUE_FULL` if the user's files take too much room, and rejections of the shard.
-    pub async fn begin(&self, by: &Identity, new: NewFile) -> Result<String, Error> {
-        self.begin_as(by.caller(), by, new).await
+    pub async fn begin_upload(&self, actor: &Identity, new_file: NewFile) -> Result<String, Error> {
+        self.begin_upload_as(actor.caller(), actor, new_file).await
     }
 
     /// As [`Media::begin`], for a device that keeps no copy and reads the file by its link.
     ///
     /// # Errors
     /// As [`Media::begin`].
-    pub async fn begin_for_link(&self, by: &Identity, new: NewFile) -> Result<String, Error> {
-        self.begin_as(by.caller(), &by.without_device(), new).await
+    pub async fn begin_link_upload(
+        &self,
+        actor: &Identity,
+        new_file: NewFile,
+    ) -> Result<String, Error> {
+        self.begin_upload_as(actor.caller(), &actor.without_device(), new_file)
+            .await
     }
 
-    async fn begin_as(&self, caller: Caller, by: &Identity, new: NewFile) -> Result<String, Error> {
-        if new.size > self.bytes_max() {
-            let why = format!("a file has at most {} bytes", self.bytes_max());
-            return Err(client_errors::last(Code::TooLarge, &why));
+    async fn begin_upload_as(
+        &self,
+        caller: Caller,
+        actor: &Identity,
+        new_file: NewFile,
+    ) -> Result<String, Error> {
+        if new_file.size > self.bytes_max() {
+            let reason = format!("a file has at most {} bytes", self.bytes_max());
+            return Err(client_errors::permanent(Code::TooLarge, &reason));
         }
-        if let Some(why) = new.problem() {
-            return Err(client_errors::last(Code::Invalid, why));
+        if let Some(reason) = new_file.validation_error() {
+            return Err(client_errors::permanent(Code::Invalid, reason));
         }
-        let id = BlobId::draw().to_string();
+        let id = BlobId::generate().to_string();
         let media = storage::Media {
-            size: new.size,
-            r#type: new.kind,
-            digest: new.digest,
-            reader: new.reader,
+            size: new_file.size,
+            r#type: new_file.media_type,
+            digest: new_file.digest,
+            reader: new_file.reader,
             ttl_ms: self.context().config.media.ttl_ms,
             ..storage::Media::default()
         };
-        self.change_for(caller, by, &id, change_media::Step::Begin(media))
+        self.change_as(caller, actor, &id, change_media::Step::Begin(media))
             .await?;
         Ok(id)
     }
@@ -204,21 +220,21 @@ impl Media {
     ///
     /// # Errors
     /// Rejections of the shard.
-    pub async fn forget(&self, by: &Identity, id: &str) -> Result<(), Error> {
-        self.change(by, id, change_media::Step::Delete(true))
+    pub async fn delete_file(&self, actor: &Identity, id: &str) -> Result<(), Error> {
+        self.change(actor, id, change_media::Step::Delete(true))
             .await?;
         if let Some(blob) = BlobId::parse(id) {
-            self.delete((by.shard, blob)).await;
+            self.delete_blob((actor.shard, blob)).await;
         }
         Ok(())
     }
 
     /// Deletes the bytes of a file without a row. What cannot be deleted now is found later.
-    async fn delete(&self, key: BlobKey) {
+    async fn delete_blob(&self, key: BlobKey) {
         let nodes = self.holders(key.0);
         let calls = nodes
             .iter()
-            .map(|node| self.call(*node, key, Step::Delete(true), BLOCK_WITHIN));
+            .map(|node| self.call(*node, key, Step::Delete(true), BLOCK_TIMEOUT));
         join_all(calls).await;
         if let Some(bucket) = &self.bucket {
             bucket.delete(key).await;
@@ -229,9 +245,9 @@ impl Media {
     ///
     /// # Errors
     /// `FORBIDDEN` if the file has another reader. Other rejections of the shard.
-    pub async fn share(&self, by: &Identity, id: &str, reader: &UserId) -> Result<(), Error> {
+    pub async fn share(&self, actor: &Identity, id: &str, reader: &UserId) -> Result<(), Error> {
         let share = change_media::Step::Share(reader.to_string());
-        self.change(by, id, share).await
+        self.change(actor, id, share).await
     }
 
     /// Notes that this device has a file, or does not want it. The file is deleted when all devices have said so that can get its
@@ -239,12 +255,12 @@ impl Media {
     ///
     /// # Errors
     /// As [`Media::find`].
-    pub async fn release(&self, by: &Identity, owner: &str, id: &str) -> Result<(), Error> {
-        let owner = self.cluster_for(UserId::parse(owner).map_err(|_| absent())?);
-        let mut file = self.find(by, owner.user.as_str(), id).await?;
+    pub async fn release(&self, actor: &Identity, owner: &str, id: &str) -> Result<(), Error> {
+        let owner = self.internal_identity(UserId::parse(owner).map_err(|_| file_not_found())?);
+        let mut file = self.find(actor, owner.user.as_str(), id).await?;
         let device = DeviceName {
-            user: by.user.to_string(),
-            device: by.device,
+            user: actor.user.to_string(),
+            device: actor.device,
         };
         if !file.row.released.contains(&device) {
             let release = change_media::Step::Release(device);
@@ -252,8 +268,8 @@ impl Media {
             // Of two devices that release the file at the same time, the later one sees both.
             file = self.find(&owner, owner.user.as_str(), id).await?;
         }
-        match self.is_released(by, &owner.user, &file.row).await {
-            Ok(true) => self.forget(&owner, id).await,
+        match self.is_released(actor, &owner.user, &file.row).await {
+            Ok(true) => self.delete_file(&owner, id).await,
             Ok(false) => Ok(()),
             Err(error) => {
                 tracing::debug!(
@@ -267,38 +283,38 @@ impl Media {
 
     async fn is_released(
         &self,
-        by: &Identity,
+        actor: &Identity,
         owner: &UserId,
         file: &storage::Media,
     ) -> Result<bool, Error> {
-        let mut people = match self.members(by, &file.reader).await? {
+        let mut users = match self.group_members(actor, &file.reader).await? {
             members if members.is_empty() => vec![file.reader.clone()],
             members => members,
         };
-        people.retain(|person| person != owner.as_str());
-        people.push(owner.to_string());
-        let has_released = |person: &str, device: Option<u32>| {
+        users.retain(|user_id| user_id != owner.as_str());
+        users.push(owner.to_string());
+        let has_released = |user_id: &str, device: Option<u32>| {
             let mut released = file.released.iter();
-            released.any(|it| it.user == person && device.is_none_or(|device| it.device == device))
+            released.any(|it| it.user == user_id && device.is_none_or(|device| it.device == device))
         };
         // In most cases a reader has not released the file yet, and no account has to be read.
-        if !people.iter().all(|person| has_released(person, None)) {
+        if !users.iter().all(|user_id| has_released(user_id, None)) {
             return Ok(false);
         }
-        for person in people {
-            let Ok(user) = UserId::parse(&person) else {
+        for user_id in users {
+            let Ok(user) = UserId::parse(&user_id) else {
                 continue;
             };
             let read = shard_request::Request::ReadAccount(ReadAccount {
-                user: person.clone(),
+                user: user_id.clone(),
             });
             let shard_response::Response::Account(account) =
-                self.ask(by, self.router.shard_of(&user), read).await?
+                self.query(actor, self.router.shard_of(&user), read).await?
             else {
                 return Ok(false);
             };
             let mut devices = account.devices.iter();
-            if !devices.all(|known| has_released(&person, Some(known.device))) {
+            if !devices.all(|registered| has_released(&user_id, Some(registered.device))) {
                 return Ok(false);
             }
         }
@@ -310,12 +326,12 @@ impl Media {
     /// # Errors
     /// As [`Media::find`].
     pub async fn find_any(&self, owner: &str, id: &str) -> Result<File, Error> {
-        let by = self.cluster_for(UserId::parse(owner).map_err(|_| absent())?);
-        self.find(&by, owner, id).await
+        let actor = self.internal_identity(UserId::parse(owner).map_err(|_| file_not_found())?);
+        self.find(&actor, owner, id).await
     }
 
     /// The identity by which the cluster acts for a user.
-    fn cluster_for(&self, user: UserId) -> Identity {
+    fn internal_identity(&self, user: UserId) -> Identity {
         Identity {
             shard: self.router.shard_of(&user),
             user,
@@ -324,24 +340,29 @@ impl Media {
         }
     }
 
-    async fn change(&self, by: &Identity, id: &str, step: change_media::Step) -> Result<(), Error> {
-        self.change_for(by.caller(), by, id, step).await
+    async fn change(
+        &self,
+        actor: &Identity,
+        id: &str,
+        step: change_media::Step,
+    ) -> Result<(), Error> {
+        self.change_as(actor.caller(), actor, id, step).await
     }
 
-    async fn change_for(
+    async fn change_as(
         &self,
         caller: Caller,
-        by: &Identity,
+        actor: &Identity,
         id: &str,
         step: change_media::Step,
     ) -> Result<(), Error> {
         let command = command::Command::ChangeMedia(ChangeMedia {
-            user: by.user.to_string(),
-            by_device: by.device,
+            user: actor.user.to_string(),
+            by_device: actor.device,
             id: id.to_owned(),
             step: Some(step),
         });
-        let changed = self.limiter.propose(caller, by.shard, command);
+        let changed = self.limiter.propose(caller, actor.shard, command);
         changed.await.map(drop)
     }
 
@@ -349,33 +370,33 @@ impl Media {
     ///
     /// # Errors
     /// `NOT_FOUND`, also for files of others. `UNAVAILABLE` if a shard does not answer.
-    pub async fn find(&self, by: &Identity, owner: &str, id: &str) -> Result<File, Error> {
+    pub async fn find(&self, actor: &Identity, owner: &str, id: &str) -> Result<File, Error> {
         let (Ok(owner), Some(blob)) = (UserId::parse(owner), BlobId::parse(id)) else {
-            return Err(absent());
+            return Err(file_not_found());
         };
         let shard = self.router.shard_of(&owner);
         let request = shard_request::Request::ReadMedia(ReadMedia {
             user: owner.to_string(),
             id: id.to_owned(),
         });
-        let found = match self.ask(by, shard, request).await? {
+        let found = match self.query(actor, shard, request).await? {
             shard_response::Response::Media(found) => found.media,
             _ => None,
         };
-        let row = found.ok_or_else(absent)?;
-        let may_read = by.user == owner
-            || (row.is_complete && row.reader == by.user.as_str())
-            || (row.is_complete && !self.members(by, &row.reader).await?.is_empty());
+        let row = found.ok_or_else(file_not_found)?;
+        let may_read = actor.user == owner
+            || (row.is_complete && row.reader == actor.user.as_str())
+            || (row.is_complete && !self.group_members(actor, &row.reader).await?.is_empty());
         let file = File {
             shard,
             id: blob,
             row,
         };
-        may_read.then_some(file).ok_or_else(absent)
+        may_read.then_some(file).ok_or_else(file_not_found)
     }
 
     /// The members of this group. Empty if it is none, or the user is not a member.
-    async fn members(&self, by: &Identity, group: &str) -> Result<Vec<String>, Error> {
+    async fn group_members(&self, actor: &Identity, group: &str) -> Result<Vec<String>, Error> {
         let Some(group) = UserId::parse(group)
             .ok()
             .filter(|_| UserId::is_group(group))
@@ -384,9 +405,12 @@ impl Media {
         };
         let request = shard_request::Request::ReadGroup(ReadGroup {
             group: group.to_string(),
-            by: by.user.to_string(),
+            by: actor.user.to_string(),
         });
-        match self.ask(by, self.router.shard_of(&group), request).await? {
+        match self
+            .query(actor, self.router.shard_of(&group), request)
+            .await?
+        {
             shard_response::Response::Group(group) => {
                 let members = group.members.into_iter();
                 Ok(members.map(|member| member.user).collect())
@@ -395,18 +419,18 @@ impl Media {
         }
     }
 
-    async fn ask(
+    async fn query(
         &self,
-        by: &Identity,
+        actor: &Identity,
         shard: ShardId,
         request: shard_request::Request,
     ) -> Result<shard_response::Response, Error> {
-        self.limiter.query(&by.caller(), shard, request).await
+        self.limiter.query(&actor.caller(), shard, request).await
     }
 
     /// The nodes that have copies of a shard's files, this one first.
     fn holders(&self, shard: ShardId) -> Vec<NodeId> {
-        let me = self.context().me;
+        let me = self.context().node_id;
         let placement = self.router.placement();
         let replicas = placement.replicas(shard).iter();
         let mut nodes: Vec<NodeId> = replicas.map(|(_, node)| *node).collect();
@@ -419,7 +443,7 @@ impl Media {
         node: NodeId,
         (shard, id): BlobKey,
         step: Step,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<MediaResponse> {
         let request = Request {
             request: Some(request::Request::Media(MediaRequest {
@@ -431,7 +455,7 @@ impl Media {
         match self
             .router
             .peers
-            .call(node, Lane::Bulk, within, request)
+            .call(node, Lane::Bulk, timeout, request)
             .await
         {
             Ok(Response {
@@ -449,31 +473,31 @@ impl Media {
     ///
     /// # Errors
     /// `UNAVAILABLE` if neither answers.
-    pub async fn read(&self, file: &File, number: u64) -> Result<Bytes, Error> {
+    pub async fn read_block(&self, file: &File, number: u64) -> Result<Bytes, Error> {
         let key = (file.shard, file.id);
         // The file may have moved since its row was read, so the other one is asked, too.
         for in_bucket in [file.row.is_in_bucket, !file.row.is_in_bucket] {
             let block = match &self.bucket {
                 Some(bucket) if in_bucket => bucket.read(key, number).await,
                 None if in_bucket => None,
-                _ => self.read_at(key, number).await,
+                _ => self.read_from_nodes(key, number).await,
             };
             if let Some(block) = block {
                 return Ok(block);
             }
         }
-        let why = "nothing that has this file answers";
-        Err(client_errors::retryable(Code::Unavailable, why, 0))
+        let reason = "nothing that has this file answers";
+        Err(client_errors::retryable(Code::Unavailable, reason, 0))
     }
 
-    async fn read_at(&self, key: BlobKey, number: u64) -> Option<Bytes> {
+    async fn read_from_nodes(&self, key: BlobKey, number: u64) -> Option<Bytes> {
         let holders = self.holders(key.0);
         // While replicas move, other nodes may have it.
         let placement = self.router.placement();
         let others = placement.nodes().keys();
         let others = others.filter(|node| !holders.contains(node));
         for node in holders.iter().chain(others) {
-            let response = self.call(*node, key, Step::Read(number), BLOCK_WITHIN);
+            let response = self.call(*node, key, Step::Read(number), BLOCK_TIMEOUT);
             if let Some(response) = response.await.filter(|response| response.is_complete) {
                 return Some(response.block);
             }
@@ -482,6 +506,6 @@ impl Media {
     }
 }
 
-fn absent() -> Error {
-    client_errors::last(Code::NotFound, "there is no such file for you")
+fn file_not_found() -> Error {
+    client_errors::permanent(Code::NotFound, "there is no such file for you")
 }

@@ -19,78 +19,78 @@ use roost_proto::storage;
 use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep};
 
-use super::{BLOCK_WITHIN, BlobKey, Media};
+use super::{BLOCK_TIMEOUT, BlobKey, Media};
 use crate::limiter::Caller;
 
 /// A round is followed by a pause of this many times its length, so that many files cost little. But at most by so many
 /// [intervals](interval), because files must be deleted and copied in time.
-const PAUSES: u32 = 10;
-const INTERVALS_MAX: u32 = 5;
+const IDLE_FACTOR: u32 = 10;
+const IDLE_INTERVALS_MAX: u32 = 5;
 
 /// Time between two rounds: a minute by default.
 pub(super) fn interval(media: &Media) -> Duration {
-    reclaim(media) / 60
+    purge_deadline(media) / 60
 }
 
 /// A younger file is left alone: ten minutes by default. Its upload may have begun after the shard was asked.
-pub(super) fn grace(media: &Media) -> Duration {
-    reclaim(media) / 6
+pub(super) fn grace_period(media: &Media) -> Duration {
+    purge_deadline(media) / 6
 }
 
 /// Copies are fetched for so long in one round, so that the next one can delete files: five minutes by default.
-fn fetch_for(media: &Media) -> Duration {
-    reclaim(media) / 12
+fn fetch_time_limit(media: &Media) -> Duration {
+    purge_deadline(media) / 12
 }
 
 /// `storage.purge_deadline_ms`.
-pub(super) fn reclaim(media: &Media) -> Duration {
+pub(super) fn purge_deadline(media: &Media) -> Duration {
     Duration::from_millis(media.context().config.storage.purge_deadline_ms)
 }
 
 /// Files that a shard's leader is asked about in one request.
-const ASKED_MAX: usize = 16_384;
+const QUERY_FILES_MAX: usize = 16_384;
 
 /// Runs until the node stops.
 pub(super) async fn run(media: Arc<Media>) {
-    let mut took = Duration::ZERO;
+    let mut last_duration = Duration::ZERO;
     loop {
         let interval = interval(&media);
-        sleep((took * PAUSES).clamp(interval, interval * INTERVALS_MAX)).await;
-        let began = Instant::now();
-        if let Err(error) = clean(&media).await {
+        sleep((last_duration * IDLE_FACTOR).clamp(interval, interval * IDLE_INTERVALS_MAX)).await;
+        let started = Instant::now();
+        if let Err(error) = delete_orphans(&media).await {
             tracing::warn!(%error, "files of users that are no longer needed cannot be deleted");
         }
         fetch_missing(&media).await;
-        took = began.elapsed();
+        last_duration = started.elapsed();
     }
 }
 
 /// Deletes the files that no row needs, and those that moved away with their shard. Only the shards' leaders know which these are: a
 /// replica of this node may lag.
-async fn clean(media: &Media) -> io::Result<()> {
+async fn delete_orphans(media: &Media) -> io::Result<()> {
     let blobs = &media.context().blobs;
-    let is_here = |shard| media.holders(shard).contains(&media.context().me);
-    let mut old: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
+    let hosts_shard = |shard| media.holders(shard).contains(&media.context().node_id);
+    let mut candidates: BTreeMap<ShardId, Vec<BlobId>> = BTreeMap::new();
     for found in on_disk(blobs, Blobs::list).await? {
         // A node that leaves need not wait.
-        if found.age > grace(media) || !is_here(found.shard) {
-            old.entry(found.shard).or_default().push(found.id);
+        if found.age > grace_period(media) || !hosts_shard(found.shard) {
+            candidates.entry(found.shard).or_default().push(found.id);
         }
     }
-    for (shard, ids) in old {
-        let ids = if is_here(shard) {
-            unknown(media, shard, ids).await
+    for (shard, ids) in candidates {
+        let ids = if hosts_shard(shard) {
+            locally_unreferenced(media, shard, ids).await
         } else {
             ids
         };
-        for ids in ids.chunks(ASKED_MAX) {
-            let Some(known) = known(media, shard, ids).await else {
+        for ids in ids.chunks(QUERY_FILES_MAX) {
+            let Some(referenced) = query_referenced(media, shard, ids).await else {
                 tracing::warn!(%shard, "files that may not be needed any more wait for their shard");
                 break;
             };
             for id in ids.iter().copied() {
-                let is_needed =
-                    known.contains(&id) && (is_here(shard) || !has_moved(media, (shard, id)).await);
+                let is_needed = referenced.contains(&id)
+                    && (hosts_shard(shard) || !has_moved(media, (shard, id)).await);
                 if is_needed {
                     continue;
                 }
@@ -100,18 +100,18 @@ async fn clean(media: &Media) -> io::Result<()> {
             }
         }
     }
-    on_disk(blobs, Blobs::count).await
+    on_disk(blobs, Blobs::refresh_has_files).await
 }
 
 /// Those of these files that this node's replica of the shard does not know. The leader need not be asked about the others: if the replica
 /// lags, they are deleted in a later round.
-async fn unknown(media: &Media, shard: ShardId, ids: Vec<BlobId>) -> Vec<BlobId> {
+async fn locally_unreferenced(media: &Media, shard: ShardId, ids: Vec<BlobId>) -> Vec<BlobId> {
     let replicas = media.router.replicas.all();
     let Some(replica) = replicas.iter().find(|replica| replica.shard() == shard) else {
         return ids;
     };
     let (mut ids, mut after): (BTreeSet<_>, _) = (ids.into_iter().collect(), None);
-    while let Ok(page) = page(replica, &mut after) {
+    while let Ok(page) = next_page(replica, &mut after) {
         if page.is_empty() {
             break;
         }
@@ -126,16 +126,20 @@ async fn unknown(media: &Media, shard: ShardId, ids: Vec<BlobId>) -> Vec<BlobId>
 }
 
 /// The next page of the files that a replica knows. It is empty behind the last one.
-pub(super) fn page(
+pub(super) fn next_page(
     replica: &Replica,
     after: &mut Option<(String, String)>,
 ) -> Result<MediaPage, replica::Error> {
     let page = reader(&replica.view()).media_page(after);
-    page.map_err(|error| replica.read_failed(error))
+    page.map_err(|error| replica.handle_read_error(error))
 }
 
 /// Those of these files that disks must have. `None` if the shard's leader does not answer.
-async fn known(media: &Media, shard: ShardId, ids: &[BlobId]) -> Option<BTreeSet<BlobId>> {
+async fn query_referenced(
+    media: &Media,
+    shard: ShardId,
+    ids: &[BlobId],
+) -> Option<BTreeSet<BlobId>> {
     let request = shard_request::Request::FindMedia(FindMedia {
         ids: ids.iter().map(ToString::to_string).collect(),
     });
@@ -151,33 +155,33 @@ async fn known(media: &Media, shard: ShardId, ids: &[BlobId]) -> Option<BTreeSet
 /// Whether all nodes that are to have this file have it.
 async fn has_moved(media: &Media, key: BlobKey) -> bool {
     let nodes = media.holders(key.0);
-    let looks = nodes
+    let stat_calls = nodes
         .iter()
-        .map(|node| media.call(*node, key, Step::Stat(true), BLOCK_WITHIN));
-    let mut responses = join_all(looks).await.into_iter();
+        .map(|node| media.call(*node, key, Step::Stat(true), BLOCK_TIMEOUT));
+    let mut responses = join_all(stat_calls).await.into_iter();
     !nodes.is_empty()
         && responses.all(|response| response.is_some_and(|response| response.is_complete))
 }
 
 /// Fetches the files that this node's replicas know and its disk lacks.
 async fn fetch_missing(media: &Media) {
-    let (began, mut missing) = (Instant::now(), 0);
+    let (started, mut missing) = (Instant::now(), 0);
     for replica in media.router.replicas.all() {
         let mut after = None;
         // A replica that cannot be read is replaced.
-        while let Ok(page) = page(&replica, &mut after) {
+        while let Ok(page) = next_page(&replica, &mut after) {
             if page.is_empty() {
                 break;
             }
             for (_, id, row) in page {
-                let is_over = row.expires_ms <= (media.context().wall)();
-                let Some(blob) = BlobId::parse(&id).filter(|_| !is_over && !row.is_in_bucket)
+                let is_expired = row.expires_ms <= (media.context().wall_clock)();
+                let Some(blob) = BlobId::parse(&id).filter(|_| !is_expired && !row.is_in_bucket)
                 else {
                     continue;
                 };
-                let has_time =
-                    began.elapsed() < fetch_for(media) && !media.context().health.files_low();
-                match is_here(media, (replica.shard(), blob), &row, has_time).await {
+                let has_time = started.elapsed() < fetch_time_limit(media)
+                    && !media.context().health.file_space_low();
+                match ensure_local_copy(media, (replica.shard(), blob), &row, has_time).await {
                     Ok(true) => {}
                     Ok(false) => missing += 1,
                     Err(error) => {
@@ -191,15 +195,15 @@ async fn fetch_missing(media: &Media) {
     metrics::MISSING_FILES.handle().set(f64::from(missing));
 }
 
-async fn is_here(
+async fn ensure_local_copy(
     media: &Media,
     key: BlobKey,
     row: &storage::Media,
     may_fetch: bool,
 ) -> io::Result<bool> {
-    let look = move |blobs: &Blobs| blobs.look(key.0, key.1);
-    let stored = on_disk(&media.context().blobs, look).await?;
-    if stored.is_whole || !row.is_complete {
+    let stat = move |blobs: &Blobs| blobs.stat(key.0, key.1);
+    let stored = on_disk(&media.context().blobs, stat).await?;
+    if stored.is_complete || !row.is_complete {
         return Ok(true);
     }
     Ok(may_fetch && fetch(media, key, row).await?)
@@ -210,7 +214,7 @@ async fn fetch(media: &Media, key: BlobKey, row: &storage::Media) -> io::Result<
     let blobs = &media.context().blobs;
     let (shard, id) = key;
     for number in 0..row.size.div_ceil(BLOCK_BYTES as u64) {
-        let Some(block) = media.read_at(key, number).await else {
+        let Some(block) = media.read_from_nodes(key, number).await else {
             return Ok(false);
         };
         let offset = number * BLOCK_BYTES as u64;
@@ -230,6 +234,6 @@ async fn on_disk<T: Send + 'static>(
     work: impl FnOnce(&Blobs) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let blobs = Arc::clone(blobs);
-    let done = tokio::task::spawn_blocking(move || work(&blobs)).await;
-    done.map_err(io::Error::other)?
+    let result = tokio::task::spawn_blocking(move || work(&blobs)).await;
+    result.map_err(io::Error::other)?
 }

@@ -12,11 +12,11 @@ use super::{File, Media};
 use crate::accounts::Identity;
 
 /// How long a link for an upload is valid.
-const UPLOAD_LINK_MS: u64 = 3_600_000;
+const UPLOAD_LINK_TTL_MS: u64 = 3_600_000;
 /// Bytes of the proof in a link.
-const PROOF_BYTES: usize = 18;
+const SIGNATURE_BYTES: usize = 18;
 /// Letters of a file's name in a link.
-const NAME_MAX: usize = 64;
+const NAME_CHARS_MAX: usize = 64;
 
 /// Bytes that are percent-encoded in a file's name.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
@@ -36,55 +36,56 @@ impl Media {
     #[must_use]
     pub fn link(&self, owner: &str, id: &str, purpose: Purpose, name: &str) -> String {
         let valid_ms = match purpose {
-            Purpose::Upload => UPLOAD_LINK_MS,
+            Purpose::Upload => UPLOAD_LINK_TTL_MS,
             Purpose::Download => self.context().config.media.ttl_ms,
         };
-        let until_ms = (self.context().wall)().saturating_add(valid_ms);
-        let proof = self.proof(owner, id, purpose, until_ms);
+        let expires_ms = (self.context().wall_clock)().saturating_add(valid_ms);
+        let signature = self.link_signature(owner, id, purpose, expires_ms);
         let name = path_segment(name);
-        format!("/files/{owner}/{id}/{until_ms}/{proof}/{name}")
+        format!("/files/{owner}/{id}/{expires_ms}/{signature}/{name}")
     }
 
-    fn proof(&self, owner: &str, id: &str, purpose: Purpose, until_ms: u64) -> String {
+    fn link_signature(&self, owner: &str, id: &str, purpose: Purpose, expires_ms: u64) -> String {
         let purpose = [u8::from(purpose == Purpose::Upload)];
-        let until = until_ms.to_be_bytes();
-        let parts = [owner.as_bytes(), id.as_bytes(), &purpose, &until];
-        let proof = self.router.placement().secret.link_hash(&parts);
-        URL_SAFE_NO_PAD.encode(&proof[..PROOF_BYTES])
+        let expires = expires_ms.to_be_bytes();
+        let parts = [owner.as_bytes(), id.as_bytes(), &purpose, &expires];
+        let signature = self.router.placement().secret.link_hash(&parts);
+        URL_SAFE_NO_PAD.encode(&signature[..SIGNATURE_BYTES])
     }
 
     /// Finds the file of a link.
     ///
     /// # Errors
     /// `NOT_FOUND` if the link was not made for this or is too old. `UNAVAILABLE` if the shard does not answer.
-    pub async fn follow(
+    pub async fn resolve_link(
         &self,
         purpose: Purpose,
-        (owner, id, until_ms, proof): (&str, &str, u64, &str),
+        (owner, id, expires_ms, signature): (&str, &str, u64, &str),
     ) -> Result<(File, Identity), Error> {
-        let expected = self.proof(owner, id, purpose, until_ms);
-        let is_right: bool = expected.as_bytes().ct_eq(proof.as_bytes()).into();
-        let owner = UserId::parse(owner).ok().filter(|_| is_right);
-        let owner = owner.filter(|_| (self.context().wall)() < until_ms);
-        let owner = owner
-            .ok_or_else(|| client_errors::last(Code::NotFound, "the link is wrong or too old"))?;
-        let by = self.cluster_for(owner);
-        let file = self.find(&by, by.user.as_str(), id).await?;
-        Ok((file, by))
+        let expected = self.link_signature(owner, id, purpose, expires_ms);
+        let is_valid: bool = expected.as_bytes().ct_eq(signature.as_bytes()).into();
+        let owner = UserId::parse(owner).ok().filter(|_| is_valid);
+        let owner = owner.filter(|_| (self.context().wall_clock)() < expires_ms);
+        let owner = owner.ok_or_else(|| {
+            client_errors::permanent(Code::NotFound, "the link is wrong or too old")
+        })?;
+        let identity = self.internal_identity(owner);
+        let file = self.find(&identity, identity.user.as_str(), id).await?;
+        Ok((file, identity))
     }
 }
 
 /// Returns the end of a file's name for a URL. Characters that could change the path, or reorder
 /// the displayed name, become `_`.
 fn path_segment(name: &str) -> String {
-    let is_safe = |letter: char| {
-        let is_format = matches!(letter, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}');
-        !(is_format || letter.is_control() || "/\\%".contains(letter))
+    let is_safe = |c: char| {
+        let is_format = matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}');
+        !(is_format || c.is_control() || "/\\%".contains(c))
     };
-    let end = name
+    let tail = name
         .chars()
-        .skip(name.chars().count().saturating_sub(NAME_MAX));
-    let name: String = end.map(|it| if is_safe(it) { it } else { '_' }).collect();
+        .skip(name.chars().count().saturating_sub(NAME_CHARS_MAX));
+    let name: String = tail.map(|it| if is_safe(it) { it } else { '_' }).collect();
     match name.trim_matches('.') {
         "" => "file".to_owned(),
         _ => utf8_percent_encode(&name, ESCAPED).to_string(),
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_keeps_its_script_and_stays_one_segment() {
+    fn file_name_keeps_unicode_and_stays_one_path_segment() {
         for (name, segment) in [
             ("Да 1.pdf", "%D0%94%D0%B0%201.pdf"),
             ("../a%2fb", ".._a_2fb"),

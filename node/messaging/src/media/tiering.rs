@@ -13,7 +13,7 @@ use roost_proto::storage::{ChangeMedia, change_media, command};
 use roost_state::shard::read::MediaPage;
 use tokio::time::{Instant, sleep};
 
-use super::bucket::{Bucket, HEARTBEAT_EVERY};
+use super::bucket::{Bucket, HEARTBEAT_INTERVAL};
 use super::{BlobKey, Media, reconciler};
 
 /// Files that are moved at the same time.
@@ -24,36 +24,36 @@ pub(super) async fn run(media: Arc<Media>) {
     let Some(bucket) = &media.bucket else {
         return;
     };
-    let mut swept = Instant::now();
-    let mut heartbeat: Option<Instant> = None;
+    let mut last_sweep = Instant::now();
+    let mut last_heartbeat: Option<Instant> = None;
     loop {
         sleep(reconciler::interval(&media)).await;
-        let sweeps = swept.elapsed() >= reconciler::reclaim(&media) / 2;
-        if sweeps {
-            swept = Instant::now();
+        let should_sweep = last_sweep.elapsed() >= reconciler::purge_deadline(&media) / 2;
+        if should_sweep {
+            last_sweep = Instant::now();
         }
-        if heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_EVERY) {
+        if last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
             match bucket.write_heartbeat().await {
-                Ok(()) => heartbeat = Some(Instant::now()),
+                Ok(()) => last_heartbeat = Some(Instant::now()),
                 // The round reports a bucket that is down.
                 Err(error) => tracing::debug!(%error, "cannot write the heartbeat to the bucket"),
             }
         }
-        if let Err(error) = round(&media, bucket, sweeps).await {
-            metrics::FAILED_MOVES.handle().increment(1);
+        if let Err(error) = run_round(&media, bucket, should_sweep).await {
+            metrics::TIERING_FAILURES.handle().increment(1);
             tracing::warn!("the bucket for files of users does not work: {error:#}");
         }
     }
 }
 
 /// Ends with the first failure, because the bucket is then likely to fail again.
-async fn round(media: &Media, bucket: &Bucket, sweeps: bool) -> Result<()> {
+async fn run_round(media: &Media, bucket: &Bucket, should_sweep: bool) -> Result<()> {
     for replica in media.router.replicas.all() {
-        if !replica.serves() {
+        if !replica.is_serving() {
             continue;
         }
         move_files(media, bucket, &replica).await?;
-        if sweeps {
+        if should_sweep {
             sweep(media, bucket, &replica).await?;
         }
     }
@@ -64,7 +64,7 @@ async fn round(media: &Media, bucket: &Bucket, sweeps: bool) -> Result<()> {
 async fn move_files(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
     let mut after = None;
     loop {
-        let page = reconciler::page(replica, &mut after)?;
+        let page = reconciler::next_page(replica, &mut after)?;
         if page.is_empty() {
             return Ok(());
         }
@@ -78,13 +78,13 @@ async fn move_page(
     replica: &Replica,
     page: MediaPage,
 ) -> Result<()> {
-    let waiting = page.into_iter();
-    let waiting = waiting.filter(|(_, _, row)| row.is_complete && !row.is_in_bucket);
-    let moves = waiting.map(|(owner, id, row)| async move {
+    let pending = page.into_iter();
+    let pending = pending.filter(|(_, _, row)| row.is_complete && !row.is_in_bucket);
+    let moves = pending.map(|(owner, id, row)| async move {
         let Some(blob) = BlobId::parse(&id) else {
             return Ok(());
         };
-        if !copy(media, bucket, (replica.shard(), blob), row.size).await? {
+        if !copy_to_bucket(media, bucket, (replica.shard(), blob), row.size).await? {
             return Ok(());
         }
         let change = command::Command::ChangeMedia(ChangeMedia {
@@ -105,10 +105,10 @@ async fn move_page(
 }
 
 /// False if no node that has the file answers now.
-async fn copy(media: &Media, bucket: &Bucket, key: BlobKey, size: u64) -> Result<bool> {
+async fn copy_to_bucket(media: &Media, bucket: &Bucket, key: BlobKey, size: u64) -> Result<bool> {
     let mut writer = bucket.write(key);
     for number in 0..size.div_ceil(BLOCK_BYTES as u64) {
-        let Some(block) = media.read_at(key, number).await else {
+        let Some(block) = media.read_from_nodes(key, number).await else {
             return Ok(false);
         };
         writer.put(block).await.context("it takes no files")?;
@@ -120,24 +120,24 @@ async fn copy(media: &Media, bucket: &Bucket, key: BlobKey, size: u64) -> Result
 /// Deletes the objects of a shard that have no row any more.
 async fn sweep(media: &Media, bucket: &Bucket, replica: &Replica) -> Result<()> {
     let shard = replica.shard();
-    let now_ms = (media.context().wall)();
-    let grace_ms = reconciler::grace(media).as_millis() as u64;
-    let old = bucket.list(shard, now_ms.saturating_sub(grace_ms));
-    let old = old.await.context("it does not list its files")?;
-    let (mut known, mut after) = (BTreeSet::new(), None);
+    let now_ms = (media.context().wall_clock)();
+    let grace_ms = reconciler::grace_period(media).as_millis() as u64;
+    let candidates = bucket.list(shard, now_ms.saturating_sub(grace_ms));
+    let candidates = candidates.await.context("it does not list its files")?;
+    let (mut referenced, mut after) = (BTreeSet::new(), None);
     loop {
-        let page = reconciler::page(replica, &mut after)?;
+        let page = reconciler::next_page(replica, &mut after)?;
         if page.is_empty() {
             break;
         }
-        known.extend(page.iter().filter_map(|(_, id, _)| BlobId::parse(id)));
+        referenced.extend(page.iter().filter_map(|(_, id, _)| BlobId::parse(id)));
         tokio::task::yield_now().await;
     }
     // A replica that has left this node meanwhile has no rows any more.
-    if !replica.serves() {
+    if !replica.is_serving() {
         return Ok(());
     }
-    for id in old.into_iter().filter(|id| !known.contains(id)) {
+    for id in candidates.into_iter().filter(|id| !referenced.contains(id)) {
         bucket.delete((shard, id)).await;
     }
     Ok(())

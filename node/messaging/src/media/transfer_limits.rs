@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use roost_cluster::listener::{Connection, Pinned};
+use roost_cluster::listener::{Connection, PinGuard};
 use roost_cluster::router::client_errors;
 use roost_proto::v1::{Code, Error};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -12,12 +12,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Uploads and downloads of a node at the same time. Further ones get `OVERLOADED`.
 const TRANSFERS_MAX: usize = 1_024;
 /// Those of one client. Further ones get `TOO_MANY_REQUESTS`.
-const OF_ONE_MAX: usize = 64;
+const CLIENT_TRANSFERS_MAX: usize = 64;
 /// When a rejected client may try again.
-const RETRY_MS: u64 = 1_000;
+const RETRY_AFTER_MS: u64 = 1_000;
 
 /// Number of a client's transfers that may read ahead. Further ones hold one block at a time.
-const READING_AHEAD_MAX: usize = 4;
+const READ_AHEAD_TRANSFERS_MAX: usize = 4;
 /// Maximum number of blocks in memory of a download that reads ahead.
 const BLOCKS_MAX: usize = 4;
 
@@ -27,10 +27,10 @@ pub(super) struct Transfers(Arc<Mutex<Vec<String>>>);
 
 /// An upload or a download, until this is dropped.
 pub struct Transfer {
-    all: Transfers,
+    transfers: Transfers,
     client: String,
     blocks: Arc<Semaphore>,
-    _connection: Pinned,
+    _connection: PinGuard,
 }
 
 /// Memory for one block of a download.
@@ -49,24 +49,26 @@ struct Block {
 impl Transfers {
     /// Begins a transfer. The client is a user, or a network that uses links.
     pub(super) fn begin(&self, client: String, connection: &Connection) -> Result<Transfer, Error> {
-        let mut open = self.0.lock();
-        let of_one = open.iter().filter(|other| **other == client).count();
-        let (code, why) = match open.len() {
-            _ if of_one >= OF_ONE_MAX => (Code::TooManyRequests, "too many of your files at once"),
+        let mut active = self.0.lock();
+        let client_count = active.iter().filter(|other| **other == client).count();
+        let (code, reason) = match active.len() {
+            _ if client_count >= CLIENT_TRANSFERS_MAX => {
+                (Code::TooManyRequests, "too many of your files at once")
+            }
             TRANSFERS_MAX.. => (Code::Overloaded, "this node is busy with files"),
             _ => {
-                open.push(client.clone());
-                let reads_ahead = of_one < READING_AHEAD_MAX;
+                active.push(client.clone());
+                let reads_ahead = client_count < READ_AHEAD_TRANSFERS_MAX;
                 let blocks = if reads_ahead { BLOCKS_MAX } else { 1 };
                 return Ok(Transfer {
-                    all: self.clone(),
+                    transfers: self.clone(),
                     client,
                     blocks: Arc::new(Semaphore::new(blocks)),
                     _connection: connection.pin(),
                 });
             }
         };
-        Err(client_errors::retryable(code, why, RETRY_MS))
+        Err(client_errors::retryable(code, reason, RETRY_AFTER_MS))
     }
 }
 
@@ -103,9 +105,9 @@ impl AsRef<[u8]> for Block {
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        let mut open = self.all.0.lock();
-        if let Some(at) = open.iter().position(|other| *other == self.client) {
-            open.swap_remove(at);
+        let mut active = self.transfers.0.lock();
+        if let Some(index) = active.iter().position(|other| *other == self.client) {
+            active.swap_remove(index);
         }
     }
 }
@@ -115,17 +117,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_client_cannot_take_all() {
+    fn one_client_cannot_exhaust_transfer_slots() {
         let transfers = Transfers::default();
         let begin = |client: &str| transfers.begin(client.to_owned(), &Connection::default());
-        let code = |begun: Result<Transfer, Error>| begun.err().map(|error| error.code());
-        let of_ann: Vec<_> = (0..OF_ONE_MAX).map(|_| begin("ann")).collect();
+        let code = |result: Result<Transfer, Error>| result.err().map(|error| error.code());
+        let ann_transfers: Vec<_> = (0..CLIENT_TRANSFERS_MAX).map(|_| begin("ann")).collect();
         assert_eq!(code(begin("ann")), Some(Code::TooManyRequests));
-        let others = OF_ONE_MAX..TRANSFERS_MAX;
-        let of_others: Vec<_> = others.map(|number| begin(&number.to_string())).collect();
-        assert!(of_others.iter().all(Result::is_ok));
+        let others = CLIENT_TRANSFERS_MAX..TRANSFERS_MAX;
+        let other_transfers: Vec<_> = others.map(|number| begin(&number.to_string())).collect();
+        assert!(other_transfers.iter().all(Result::is_ok));
         assert_eq!(code(begin("bob")), Some(Code::Overloaded));
-        drop(of_ann);
+        drop(ann_transfers);
         assert_eq!(code(begin("ann")), None);
     }
 }

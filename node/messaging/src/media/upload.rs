@@ -13,13 +13,13 @@ use roost_proto::peer::{MediaResponse, WriteMedia};
 use roost_proto::storage::change_media;
 use roost_proto::v1::{Code, Error};
 
-use super::{BLOCK_WITHIN, DIGEST_BYTES, File, Media};
+use super::{BLOCK_TIMEOUT, DIGEST_BYTES, File, Media};
 use crate::accounts::Identity;
 
 /// Time limit for a node to sync and check a whole file.
-const SEAL_WITHIN: Duration = Duration::from_secs(60);
+const SEAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of an upload between two looks whether its file still exists.
-const LOOK_BYTES: u64 = 1 << 20;
+const EXISTENCE_CHECK_BYTES: u64 = 1 << 20;
 
 impl Media {
     /// How many bytes of an upload a majority of its nodes has. The last byte only counts when the file is whole: a client that sends
@@ -27,16 +27,16 @@ impl Media {
     ///
     /// # Errors
     /// `UNAVAILABLE` without a majority.
-    pub async fn stored(&self, file: &File) -> Result<u64, Error> {
+    pub async fn stored_bytes(&self, file: &File) -> Result<u64, Error> {
         if file.row.is_complete {
             return Ok(file.row.size);
         }
         let nodes = self.holders(file.shard);
         let key = (file.shard, file.id);
-        let looks = nodes
+        let stat_calls = nodes
             .iter()
-            .map(|node| self.call(*node, key, Step::Stat(true), BLOCK_WITHIN));
-        let mut stored: Vec<u64> = join_all(looks)
+            .map(|node| self.call(*node, key, Step::Stat(true), BLOCK_TIMEOUT));
+        let mut stored: Vec<u64> = join_all(stat_calls)
             .await
             .into_iter()
             .flatten()
@@ -44,16 +44,16 @@ impl Media {
             .collect();
         stored.sort_unstable_by(|a, b| b.cmp(a));
         let majority = nodes.len() / 2;
-        stored.get(majority).copied().ok_or_else(without_majority)
+        stored.get(majority).copied().ok_or_else(no_quorum_error)
     }
 
     /// Continues an upload of this user at this offset, which [`Media::stored`] has given.
     #[must_use]
-    pub fn write(self: &Arc<Self>, by: Identity, file: File, offset: u64) -> Writer {
+    pub fn write(self: &Arc<Self>, owner: Identity, file: File, offset: u64) -> Writer {
         let nodes = self.holders(file.shard);
         Writer {
             media: Arc::clone(self),
-            by,
+            owner,
             majority: nodes.len() / 2 + 1,
             nodes,
             file,
@@ -65,7 +65,7 @@ impl Media {
 /// Brings the bytes of an upload to its nodes. A node that fails once is left out; the file's keeper brings it the rest later.
 pub struct Writer {
     media: Arc<Media>,
-    by: Identity,
+    owner: Identity,
     file: File,
     nodes: Vec<NodeId>,
     majority: usize,
@@ -88,48 +88,53 @@ impl Writer {
         debug_assert!(bytes.len() <= BLOCK_BYTES);
         let end = self.offset + bytes.len() as u64;
         if end > self.file.row.size {
-            let why = "there are more bytes than announced";
-            return Err(client_errors::last(Code::TooLarge, why));
+            let reason = "there are more bytes than announced";
+            return Err(client_errors::permanent(Code::TooLarge, reason));
         }
-        let user = user_hash(self.by.user.as_str());
-        let turn = self.media.upload_turns.acquire(user).await;
-        self.media.uploads.wait(bytes.len()).await;
-        drop(turn);
-        if end / LOOK_BYTES > self.offset / LOOK_BYTES {
-            self.look().await?;
+        let user = user_hash(self.owner.user.as_str());
+        let permit = self.media.upload_slots.acquire(user).await;
+        self.media.upload_throttle.wait(bytes.len()).await;
+        drop(permit);
+        if end / EXISTENCE_CHECK_BYTES > self.offset / EXISTENCE_CHECK_BYTES {
+            self.check_file_exists().await?;
         }
         let step = Step::Write(WriteMedia {
             offset: self.offset,
             checksum: crc32c::crc32c(&bytes),
             bytes,
         });
-        let responses = self.call_all(step, BLOCK_WITHIN).await;
+        let responses = self.call_all(step, BLOCK_TIMEOUT).await;
         self.nodes = responses
             .into_iter()
             .filter(|(_, response)| response.stored >= end)
             .map(|(node, _)| node)
             .collect();
         if self.nodes.len() < self.majority {
-            return Err(without_majority());
+            return Err(no_quorum_error());
         }
         self.offset = end;
         Ok(())
     }
 
     /// Deletes the bytes if the file was deleted meanwhile, because they would not count for their user.
-    async fn look(&self) -> Result<(), Error> {
+    async fn check_file_exists(&self) -> Result<(), Error> {
         let id = self.file.id.to_string();
-        let found = self.media.find(&self.by, self.by.user.as_str(), &id).await;
+        let found = self
+            .media
+            .find(&self.owner, self.owner.user.as_str(), &id)
+            .await;
         if matches!(&found, Err(error) if error.code() == Code::NotFound) {
-            self.media.delete((self.file.shard, self.file.id)).await;
+            self.media
+                .delete_blob((self.file.shard, self.file.id))
+                .await;
         }
         found.map(drop)
     }
 
-    async fn call_all(&self, step: Step, within: Duration) -> Vec<(NodeId, MediaResponse)> {
+    async fn call_all(&self, step: Step, timeout: Duration) -> Vec<(NodeId, MediaResponse)> {
         let key = (self.file.shard, self.file.id);
         let calls = self.nodes.iter().map(async |node| {
-            let response = self.media.call(*node, key, step.clone(), within).await;
+            let response = self.media.call(*node, key, step.clone(), timeout).await;
             response.map(|response| (*node, response))
         });
         join_all(calls).await.into_iter().flatten().collect()
@@ -142,32 +147,32 @@ impl Writer {
     /// `INVALID` if the content is not what the client has announced; then the file is deleted. `UNAVAILABLE` without a majority.
     pub async fn finish(self) -> Result<(), Error> {
         let sealing = tokio::spawn(self.seal());
-        sealing.await.unwrap_or_else(|_| Err(without_majority()))
+        sealing.await.unwrap_or_else(|_| Err(no_quorum_error()))
     }
 
     async fn seal(self) -> Result<(), Error> {
         let sealed = self
-            .call_all(Step::Seal(self.file.row.size), SEAL_WITHIN)
+            .call_all(Step::Seal(self.file.row.size), SEAL_TIMEOUT)
             .await;
         let digests = || sealed.iter().map(|(_, response)| &response.digest);
         let agreed = digests().find(|digest| {
             let same = digests().filter(|other| other == digest);
             digest.len() == DIGEST_BYTES && same.count() >= self.majority
         });
-        let digest = agreed.ok_or_else(without_majority)?.clone();
+        let digest = agreed.ok_or_else(no_quorum_error)?.clone();
         let id = self.file.id.to_string();
-        let wanted = &self.file.row.digest;
-        if !wanted.is_empty() && *wanted != digest {
-            self.media.forget(&self.by, &id).await?;
-            let why = "the content has another SHA-256 than announced; the file is deleted";
-            return Err(client_errors::last(Code::Invalid, why));
+        let expected = &self.file.row.digest;
+        if !expected.is_empty() && *expected != digest {
+            self.media.delete_file(&self.owner, &id).await?;
+            let reason = "the content has another SHA-256 than announced; the file is deleted";
+            return Err(client_errors::permanent(Code::Invalid, reason));
         }
-        let whole = change_media::Step::Complete(digest);
-        self.media.change(&self.by, &id, whole).await
+        let complete = change_media::Step::Complete(digest);
+        self.media.change(&self.owner, &id, complete).await
     }
 }
 
-fn without_majority() -> Error {
-    let why = "too few of the nodes that store this file answer and have room; continue later";
-    client_errors::retryable(Code::Unavailable, why, 0)
+fn no_quorum_error() -> Error {
+    let reason = "too few of the nodes that store this file answer and have room; continue later";
+    client_errors::retryable(Code::Unavailable, reason, 0)
 }

@@ -8,17 +8,17 @@ use reqwest::{Client, StatusCode, header};
 use roost_base::config::Push;
 use serde_json::{Value, json};
 
-use super::jwt::Key;
-use super::{Call, Error};
-use crate::jobs::http_client::{Unusable, builder};
+use super::jwt::SigningKey;
+use super::{Error, Notification};
+use crate::jobs::http_client::{SetupError, builder};
 
 /// Apple rejects tokens that are older than an hour, and those that are renewed more often than every 20 minutes.
-const TOKEN_MS: u64 = 40 * 60 * 1000;
+const TOKEN_REFRESH_MS: u64 = 40 * 60 * 1000;
 
 pub(super) struct Apns {
     http: Client,
     url: String,
-    key: Key,
+    key: SigningKey,
     key_id: String,
     team: String,
     topic: String,
@@ -27,7 +27,7 @@ pub(super) struct Apns {
 }
 
 impl Apns {
-    pub(super) fn load(settings: &Push) -> Result<Option<Self>, Unusable> {
+    pub(super) fn load(settings: &Push) -> Result<Option<Self>, SetupError> {
         if settings.apns_key_file.as_os_str().is_empty() {
             return Ok(None);
         }
@@ -39,12 +39,12 @@ impl Apns {
         };
         let client = client.http2_prior_knowledge().build();
         Ok(Some(Self {
-            http: client.map_err(|source| Unusable::Tls {
+            http: client.map_err(|source| SetupError::Tls {
                 setting: "push.apns_url",
                 source,
             })?,
             url,
-            key: Key::read_ec("push.apns_key_file", &settings.apns_key_file)?,
+            key: SigningKey::read_ec("push.apns_key_file", &settings.apns_key_file)?,
             key_id: settings.apns_key_id.clone(),
             team: settings.apns_team.clone(),
             topic: settings.apns_topic.clone(),
@@ -52,9 +52,9 @@ impl Apns {
         }))
     }
 
-    pub(super) async fn call(&self, call: &Call<'_>) -> Result<(), Error> {
-        let expires_at = (call.now_ms / 1000).saturating_add(call.valid_for.as_secs());
-        let (text, level) = if call.urgent {
+    pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
+        let expires_at = (notification.now_ms / 1000).saturating_add(notification.ttl.as_secs());
+        let (text, level) = if notification.urgent {
             ("ROOST_CALL", "time-sensitive")
         } else {
             ("ROOST_MESSAGE", "active")
@@ -65,13 +65,14 @@ impl Apns {
             "mutable-content": 1,
             "sound": "default",
         }});
-        let request = self
-            .http
-            .post(format!("{}/3/device/{}", self.url, call.target.token));
+        let request = self.http.post(format!(
+            "{}/3/device/{}",
+            self.url, notification.target.token
+        ));
         let request = request
             .header(
                 header::AUTHORIZATION,
-                format!("bearer {}", self.signed(call.now_ms)),
+                format!("bearer {}", self.provider_token(notification.now_ms)),
             )
             .header("apns-topic", &self.topic)
             .header("apns-push-type", "alert")
@@ -80,7 +81,7 @@ impl Apns {
             .header("apns-collapse-id", "messages")
             .body(body.to_string());
         let response = request.send().await;
-        let response = response.map_err(|error| Error::NoAnswer(error.without_url()))?;
+        let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;
         match response.status() {
             status if status.is_success() => Ok(()),
             StatusCode::GONE => Err(Error::InvalidToken),
@@ -95,14 +96,16 @@ impl Apns {
         }
     }
 
-    fn signed(&self, now_ms: u64) -> String {
-        let mut known = self.token.lock();
-        match &*known {
-            Some((token, made_ms)) if now_ms.abs_diff(*made_ms) < TOKEN_MS => token.clone(),
+    fn provider_token(&self, now_ms: u64) -> String {
+        let mut cached = self.token.lock();
+        match &*cached {
+            Some((token, issued_ms)) if now_ms.abs_diff(*issued_ms) < TOKEN_REFRESH_MS => {
+                token.clone()
+            }
             _ => {
                 let claims = json!({ "iss": self.team, "iat": now_ms / 1000 });
                 let token = self.key.sign(&self.key_id, &claims);
-                *known = Some((token.clone(), now_ms));
+                *cached = Some((token.clone(), now_ms));
                 token
             }
         }

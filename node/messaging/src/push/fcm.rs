@@ -5,28 +5,28 @@ use roost_base::config::Push;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use super::jwt::Key;
-use super::{Call, Error, answer};
-use crate::jobs::http_client::{Unusable, client, read_secret};
+use super::jwt::SigningKey;
+use super::{Error, Notification, send_request};
+use crate::jobs::http_client::{SetupError, client, read_secret};
 
 const SCOPE: &str = "https://www.googleapis.com/auth/firebase.messaging";
 /// Validity of the signed token. At most an hour.
-const TOKEN_SECONDS: u64 = 60 * 60;
+const TOKEN_TTL_SECONDS: u64 = 60 * 60;
 /// An access token is renewed so long before it expires.
-const EARLY_MS: u64 = 5 * 60 * 1000;
+const REFRESH_MARGIN_MS: u64 = 5 * 60 * 1000;
 
 pub(super) struct Fcm {
     http: Client,
     url: String,
     email: String,
     token_url: String,
-    key: Key,
+    key: SigningKey,
     /// The access token, and until when it is used. Locked while it is renewed, so that it is renewed once.
-    access: Mutex<Option<(String, u64)>>,
+    access_token: Mutex<Option<(String, u64)>>,
 }
 
 impl Fcm {
-    pub(super) fn load(settings: &Push) -> Result<Option<Self>, Unusable> {
+    pub(super) fn load(settings: &Push) -> Result<Option<Self>, SetupError> {
         let (setting, path) = ("push.fcm_account_file", &settings.fcm_account_file);
         if path.as_os_str().is_empty() {
             return Ok(None);
@@ -34,49 +34,49 @@ impl Fcm {
         let account = read_secret(setting, path)?;
         let account: Value = serde_json::from_str(&account).unwrap_or_default();
         let field = |name: &str| account[name].as_str().map(str::to_owned);
-        let made = || {
+        let fcm = || {
             let base = settings.fcm_url.trim_end_matches('/');
             Some(Self {
                 http: client(base).ok()?,
                 url: format!("{base}/v1/projects/{}/messages:send", field("project_id")?),
                 email: field("client_email")?,
                 token_url: field("token_uri")?,
-                key: Key::rsa(&field("private_key")?)?,
-                access: Mutex::default(),
+                key: SigningKey::from_rsa_pem(&field("private_key")?)?,
+                access_token: Mutex::default(),
             })
         };
-        let made = made().ok_or_else(|| Unusable::Content {
+        let fcm = fcm().ok_or_else(|| SetupError::Content {
             setting,
             path: path.clone(),
-            why: "is no key of a service account, as the Google Cloud console creates it (JSON)",
+            reason: "is no key of a service account, as the Google Cloud console creates it (JSON)",
         });
-        made.map(Some)
+        fcm.map(Some)
     }
 
-    pub(super) async fn call(&self, call: &Call<'_>) -> Result<(), Error> {
-        let access = self.access(call.now_ms).await?;
+    pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
+        let token = self.access_token(notification.now_ms).await?;
         let body = json!({"message": {
-            "token": call.target.token,
-            "data": { "wake": if call.urgent { "call" } else { "message" } },
+            "token": notification.target.token,
+            "data": { "wake": if notification.urgent { "call" } else { "message" } },
             "android": {
                 // Android delays others while the phone sleeps.
                 "priority": "HIGH",
-                "ttl": format!("{}s", call.valid_for.as_secs()),
+                "ttl": format!("{}s", notification.ttl.as_secs()),
                 "collapse_key": "messages",
             },
         }});
-        let request = self.http.post(&self.url).bearer_auth(access);
+        let request = self.http.post(&self.url).bearer_auth(token);
         let request = request.header(header::CONTENT_TYPE, "application/json");
-        let answered = request.body(body.to_string()).send().await;
-        let answered = answered.map_err(|error| Error::NoAnswer(error.without_url()))?;
-        match answered.status() {
+        let response = request.body(body.to_string()).send().await;
+        let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;
+        match response.status() {
             status if status.is_success() => Ok(()),
             status => {
                 if status == StatusCode::UNAUTHORIZED {
-                    *self.access.lock().await = None;
+                    *self.access_token.lock().await = None;
                 }
                 // A wrong project is not found, either.
-                let reason = answered.text().await.unwrap_or_default();
+                let reason = response.text().await.unwrap_or_default();
                 // Nothing else in the call comes from a client.
                 if reason.contains("UNREGISTERED") || status == StatusCode::BAD_REQUEST {
                     Err(Error::InvalidToken)
@@ -88,10 +88,10 @@ impl Fcm {
     }
 
     /// The access token, which is renewed if necessary.
-    async fn access(&self, now_ms: u64) -> Result<String, Error> {
-        let mut access = self.access.lock().await;
-        if let Some((token, until_ms)) = &*access
-            && now_ms < *until_ms
+    async fn access_token(&self, now_ms: u64) -> Result<String, Error> {
+        let mut cached = self.access_token.lock().await;
+        if let Some((token, refresh_at_ms)) = &*cached
+            && now_ms < *refresh_at_ms
         {
             return Ok(token.clone());
         }
@@ -101,25 +101,25 @@ impl Fcm {
             "scope": SCOPE,
             "aud": self.token_url,
             "iat": now,
-            "exp": now + TOKEN_SECONDS,
+            "exp": now + TOKEN_TTL_SECONDS,
         });
         let form = [
             ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
             ("assertion", &self.key.sign("", &claims)),
         ];
-        let answered = answer(self.http.post(&self.token_url).form(&form)).await;
-        let answered = answered.map_err(|error| match error {
-            Error::NoAnswer(_) => error,
+        let response = send_request(self.http.post(&self.token_url).form(&form)).await;
+        let response = response.map_err(|error| match error {
+            Error::NoResponse(_) => error,
             _ => Error::Login("the account's key is rejected"),
         })?;
-        let text = answered.text().await;
-        let text = text.map_err(|error| Error::NoAnswer(error.without_url()))?;
+        let text = response.text().await;
+        let text = text.map_err(|error| Error::NoResponse(error.without_url()))?;
         let text: Value = serde_json::from_str(&text).unwrap_or_default();
         let token = text["access_token"].as_str();
         let token = token.ok_or(Error::Login("the answer has no access token"))?;
         let valid_ms = text["expires_in"].as_u64().unwrap_or_default() * 1000;
-        let until_ms = now_ms.saturating_add(valid_ms.saturating_sub(EARLY_MS));
-        *access = Some((token.to_owned(), until_ms));
+        let refresh_at_ms = now_ms.saturating_add(valid_ms.saturating_sub(REFRESH_MARGIN_MS));
+        *cached = Some((token.to_owned(), refresh_at_ms));
         Ok(token.to_owned())
     }
 }

@@ -12,19 +12,19 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
-use crate::jobs::http_client::{Unusable, read_secret};
+use crate::jobs::http_client::{SetupError, read_secret};
 
 /// A secret key from a PEM file, PKCS #8.
-pub(super) enum Key {
+pub(super) enum SigningKey {
     /// On the curve P-256, for ES256.
     Ec(EcdsaKeyPair),
     /// For RS256.
     Rsa(RsaKeyPair),
 }
 
-impl Key {
+impl SigningKey {
     /// The P-256 key in the file that a setting names.
-    pub(super) fn read_ec(setting: &'static str, path: &Path) -> Result<Self, Unusable> {
+    pub(super) fn read_ec(setting: &'static str, path: &Path) -> Result<Self, SetupError> {
         let pem = read_secret(setting, path)?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok();
         let key = key.and_then(|key| {
@@ -32,22 +32,22 @@ impl Key {
             let key = key.secret_pkcs8_der();
             EcdsaKeyPair::from_pkcs8(algorithm, key, &SystemRandom::new()).ok()
         });
-        key.map(Self::Ec).ok_or_else(|| Unusable::Content {
+        key.map(Self::Ec).ok_or_else(|| SetupError::Content {
             setting,
             path: path.to_owned(),
-            why: "has no key of the curve P-256 (PEM, PKCS #8)",
+            reason: "has no key of the curve P-256 (PEM, PKCS #8)",
         })
     }
 
     /// An RSA key in PEM.
-    pub(super) fn rsa(pem: &str) -> Option<Self> {
+    pub(super) fn from_rsa_pem(pem: &str) -> Option<Self> {
         let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok()?;
         let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der());
         key.ok().map(Self::Rsa)
     }
 
     /// The public key: for P-256 the uncompressed point, 65 bytes.
-    pub(super) fn public(&self) -> &[u8] {
+    pub(super) fn public_key(&self) -> &[u8] {
         match self {
             Self::Ec(key) => key.public_key().as_ref(),
             Self::Rsa(key) => key.public_key().as_ref(),
@@ -64,22 +64,22 @@ impl Key {
         if !key_id.is_empty() {
             header["kid"] = key_id.into();
         }
-        let encoded = |part: &Value| URL_SAFE_NO_PAD.encode(part.to_string());
-        let signed = format!("{}.{}", encoded(&header), encoded(claims));
-        let random = SystemRandom::new();
+        let encode_part = |part: &Value| URL_SAFE_NO_PAD.encode(part.to_string());
+        let signing_input = format!("{}.{}", encode_part(&header), encode_part(claims));
+        let rng = SystemRandom::new();
         let signature = match self {
             Self::Ec(key) => {
-                let signature = key.sign(&random, signed.as_bytes());
+                let signature = key.sign(&rng, signing_input.as_bytes());
                 signature.map(|signature| signature.as_ref().to_vec())
             }
             Self::Rsa(key) => {
                 let mut signature = vec![0; key.public().modulus_len()];
                 let algorithm = &signature::RSA_PKCS1_SHA256;
-                let done = key.sign(algorithm, &random, signed.as_bytes(), &mut signature);
-                done.map(|()| signature)
+                let result = key.sign(algorithm, &rng, signing_input.as_bytes(), &mut signature);
+                result.map(|()| signature)
             }
         };
         let signature = signature.expect("the system has random numbers");
-        format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
+        format!("{signing_input}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 }

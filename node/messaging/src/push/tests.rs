@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use axum::http::Response as Answer;
+use axum::http::Response as HttpResponse;
 use axum::http::request::Parts;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -13,15 +13,15 @@ use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use ring::rand::SystemRandom;
-use ring::signature::{self as rings, EcdsaKeyPair, UnparsedPublicKey};
-use roost_cluster::testing::{NOON_MS, SHARD, Script, answered, router};
+use ring::signature::{self as ring_signature, EcdsaKeyPair, UnparsedPublicKey};
+use roost_cluster::testing::{MockPeers, NOON_MS, SHARD, outcome_response, router};
 use roost_proto::storage::{Job, JobId};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use super::jwt::Key;
+use super::jwt::SigningKey;
 use super::*;
 use crate::jobs::Worker;
 
@@ -29,12 +29,12 @@ use crate::jobs::Worker;
 const RSA_KEY: &str = include_str!("test_key.pem");
 
 /// A server for all push services. It answers as `answer` says, and passes every request on.
-struct Server {
+struct MockPushServer {
     url: String,
     requests: mpsc::Receiver<(Parts, String)>,
 }
 
-impl Server {
+impl MockPushServer {
     async fn start(is_http2: bool, response: fn(&str) -> (u16, Value)) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -47,7 +47,7 @@ impl Server {
                 let (status, json) = response(head.uri.path());
                 let body = String::from_utf8(body.to_vec()).unwrap();
                 sender.send((head, body)).await.unwrap();
-                let response = Answer::builder().status(status);
+                let response = HttpResponse::builder().status(status);
                 response.body(Body::from(json.to_string())).unwrap()
             }
         });
@@ -73,7 +73,7 @@ impl Server {
     }
 
     /// The next request: its path, a header by name, and its body.
-    async fn next(&mut self) -> (String, impl Fn(&str) -> String + use<>, String) {
+    async fn next_request(&mut self) -> (String, impl Fn(&str) -> String + use<>, String) {
         let (head, body) = self.requests.recv().await.unwrap();
         let path = head.uri.path().to_owned();
         let header = move |name: &str| head.headers[name].to_str().unwrap().to_owned();
@@ -82,8 +82,8 @@ impl Server {
 }
 
 /// A file with a new P-256 key, and the public key.
-fn ec_key(directory: &TempDir) -> (PathBuf, Vec<u8>) {
-    let algorithm = &rings::ECDSA_P256_SHA256_FIXED_SIGNING;
+fn generate_ec_key(directory: &TempDir) -> (PathBuf, Vec<u8>) {
+    let algorithm = &ring_signature::ECDSA_P256_SHA256_FIXED_SIGNING;
     let random = SystemRandom::new();
     let key = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
     let pem = format!(
@@ -92,12 +92,12 @@ fn ec_key(directory: &TempDir) -> (PathBuf, Vec<u8>) {
     );
     let path = directory.path().join("key.pem");
     fs::write(&path, pem).unwrap();
-    let public = Key::read_ec("push.test", &path);
-    (path, public.unwrap().public().to_vec())
+    let public = SigningKey::read_ec("push.test", &path);
+    (path, public.unwrap().public_key().to_vec())
 }
 
 /// The header and claims of a token, if the key has signed it.
-fn verified(
+fn verify_jwt(
     token: &str,
     algorithm: &'static dyn ring::signature::VerificationAlgorithm,
     key: &[u8],
@@ -119,22 +119,25 @@ fn target(service: PushService, token: &str) -> PushTarget {
     }
 }
 
-async fn call(settings: &Push, target: &PushTarget, urgent: bool) -> Result<(), Error> {
-    let call = Call {
+async fn deliver(settings: &Push, target: &PushTarget, urgent: bool) -> Result<(), Error> {
+    let notification = Notification {
         user: "+4915100000001",
         target,
         urgent,
         now_ms: NOON_MS,
-        valid_for: Duration::from_secs(60),
+        ttl: Duration::from_secs(60),
     };
-    Services::load(settings).unwrap().call(&call).await
+    PushClients::load(settings)
+        .unwrap()
+        .deliver(&notification)
+        .await
 }
 
 #[tokio::test]
-async fn a_browser_is_woken_by_a_signed_call_without_content() {
+async fn web_push_sends_signed_request_without_body() {
     let directory = tempfile::tempdir().unwrap();
-    let (web_key_file, public) = ec_key(&directory);
-    let mut server = Server::start(false, |path| match path {
+    let (web_key_file, public) = generate_ec_key(&directory);
+    let mut server = MockPushServer::start(false, |path| match path {
         "/gone" => (404, Value::Null),
         _ => (201, Value::Null),
     })
@@ -146,8 +149,8 @@ async fn a_browser_is_woken_by_a_signed_call_without_content() {
         ..Push::default()
     };
     let subscription = target(PushService::Web, &format!("{}/s/1", server.url));
-    call(&settings, &subscription, true).await.unwrap();
-    let (path, header, body) = server.next().await;
+    deliver(&settings, &subscription, true).await.unwrap();
+    let (path, header, body) = server.next_request().await;
     assert_eq!((path.as_str(), body.as_str()), ("/s/1", ""));
     assert_eq!(
         (header("ttl"), header("urgency")),
@@ -157,20 +160,20 @@ async fn a_browser_is_woken_by_a_signed_call_without_content() {
     let token = authorization.strip_prefix("vapid t=").unwrap();
     let (token, key) = token.split_once(", k=").unwrap();
     assert_eq!(URL_SAFE_NO_PAD.decode(key).unwrap(), public);
-    let (head, claims) = verified(token, &rings::ECDSA_P256_SHA256_FIXED, &public);
+    let (head, claims) = verify_jwt(token, &ring_signature::ECDSA_P256_SHA256_FIXED, &public);
     assert_eq!(head, json!({ "typ": "JWT", "alg": "ES256" }));
     assert_eq!(claims["aud"], server.url);
     assert_eq!(claims["exp"], NOON_MS / 1000 + 12 * 60 * 60);
     let gone = target(PushService::Web, &format!("{}/gone", server.url));
-    let error = call(&settings, &gone, false).await.unwrap_err();
+    let error = deliver(&settings, &gone, false).await.unwrap_err();
     assert!(matches!(error, Error::InvalidToken), "{error}");
 }
 
 /// Clients name the address to call, so only the services of browsers are called.
 #[test]
-fn only_known_hosts_are_called() {
+fn web_push_allows_only_listed_hosts() {
     let hosts = Push::default().web_hosts;
-    for (token, is_called) in [
+    for (token, is_allowed) in [
         ("https://fcm.googleapis.com/fcm/send/abc", true),
         (
             "https://updates.push.services.mozilla.com/wpush/v2/abc",
@@ -186,17 +189,17 @@ fn only_known_hosts_are_called() {
     ] {
         assert_eq!(
             web_push::endpoint(&hosts, token).is_some(),
-            is_called,
+            is_allowed,
             "{token}"
         );
     }
 }
 
 #[tokio::test]
-async fn apple_gets_a_signed_call_over_http2() {
+async fn apns_sends_signed_request_over_http2() {
     let directory = tempfile::tempdir().unwrap();
-    let (apns_key_file, public) = ec_key(&directory);
-    let mut server = Server::start(true, |path| match path {
+    let (apns_key_file, public) = generate_ec_key(&directory);
+    let mut server = MockPushServer::start(true, |path| match path {
         "/3/device/bad" => (400, json!({ "reason": "BadDeviceToken" })),
         "/3/device/0ff" => (400, json!({ "reason": "BadTopic" })),
         _ => (200, Value::Null),
@@ -210,10 +213,10 @@ async fn apple_gets_a_signed_call_over_http2() {
         apns_url: server.url.clone(),
         ..Push::default()
     };
-    call(&settings, &target(PushService::Apns, "0a"), false)
+    deliver(&settings, &target(PushService::Apns, "0a"), false)
         .await
         .unwrap();
-    let (path, header, body) = server.next().await;
+    let (path, header, body) = server.next_request().await;
     assert_eq!(path, "/3/device/0a");
     assert_eq!(header("apns-topic"), "app.example");
     assert_eq!(header("apns-expiration"), (NOON_MS / 1000 + 60).to_string());
@@ -221,20 +224,20 @@ async fn apple_gets_a_signed_call_over_http2() {
     assert_eq!(body["aps"]["alert"], json!({ "loc-key": "ROOST_MESSAGE" }));
     let authorization = header("authorization");
     let token = authorization.strip_prefix("bearer ").unwrap();
-    let (head, claims) = verified(token, &rings::ECDSA_P256_SHA256_FIXED, &public);
+    let (head, claims) = verify_jwt(token, &ring_signature::ECDSA_P256_SHA256_FIXED, &public);
     assert_eq!(head["kid"], "KEY");
     assert_eq!(claims, json!({ "iss": "TEAM", "iat": NOON_MS / 1000 }));
-    let rejected = async |token| call(&settings, &target(PushService::Apns, token), false).await;
+    let rejected = async |token| deliver(&settings, &target(PushService::Apns, token), false).await;
     assert!(matches!(rejected("bad").await, Err(Error::InvalidToken)));
     let error = rejected("0ff").await.unwrap_err();
     assert!(matches!(error, Error::Rejected { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn google_gives_an_access_token_first() {
+async fn fcm_fetches_access_token_before_sending() {
     let directory = tempfile::tempdir().unwrap();
     let fcm_account_file = directory.path().join("account.json");
-    let mut server = Server::start(false, |path| match path {
+    let mut server = MockPushServer::start(false, |path| match path {
         "/token" => (200, json!({ "access_token": "access", "expires_in": 3600 })),
         "/v1/projects/app/messages:send" => (200, Value::Null),
         _ => (
@@ -260,18 +263,18 @@ async fn google_gives_an_access_token_first() {
         ..Push::default()
     };
     let phone = target(PushService::Fcm, "phone");
-    call(&settings, &phone, true).await.unwrap();
+    deliver(&settings, &phone, true).await.unwrap();
     account("other");
-    let rejected = call(&settings, &phone, true).await;
+    let rejected = deliver(&settings, &phone, true).await;
     assert!(matches!(rejected, Err(Error::InvalidToken)));
-    let (path, _, body) = server.next().await;
+    let (path, _, body) = server.next_request().await;
     assert_eq!(path, "/token");
     let (_, assertion) = body.split_once("&assertion=").unwrap();
-    let key = Key::rsa(RSA_KEY).unwrap();
-    let algorithm = &rings::RSA_PKCS1_2048_8192_SHA256;
-    let (_, claims) = verified(assertion, algorithm, key.public());
+    let key = SigningKey::from_rsa_pem(RSA_KEY).unwrap();
+    let algorithm = &ring_signature::RSA_PKCS1_2048_8192_SHA256;
+    let (_, claims) = verify_jwt(assertion, algorithm, key.public_key());
     assert_eq!(claims["iss"], "roost@app.example");
-    let (_, header, body) = server.next().await;
+    let (_, header, body) = server.next_request().await;
     assert_eq!(header("authorization"), "Bearer access");
     let body: Value = serde_json::from_str(&body).unwrap();
     assert_eq!(body["message"]["token"], "phone");
@@ -281,24 +284,24 @@ async fn google_gives_an_access_token_first() {
 /// Goal: a webhook that is down for a while gets the wake-up afterwards, and few calls meanwhile. Method: paused time, and jobs that
 /// are due again when their last attempt has said.
 #[tokio::test(start_paused = true)]
-async fn a_service_that_is_down_is_called_later() {
+async fn retries_later_when_service_is_down() {
     let directory = tempfile::tempdir().unwrap();
     let secret_file = directory.path().join("secret");
     fs::write(&secret_file, "secret").unwrap();
-    let mut server = Server::start(false, |_| (503, Value::Null)).await;
+    let mut server = MockPushServer::start(false, |_| (503, Value::Null)).await;
     let settings = Push {
         webhook_url: server.url.clone(),
         webhook_secret_file: secret_file,
         ..Push::default()
     };
-    let script = Arc::new(Script::new(|_, _| {
-        answered(roost_proto::storage::outcome::Outcome::Done(
+    let script = Arc::new(MockPeers::new(|_, _| {
+        outcome_response(roost_proto::storage::outcome::Outcome::Done(
             roost_proto::storage::Done::default(),
         ))
     }));
     let router = router(&script);
-    let services = Arc::new(Services::load(&settings).unwrap());
-    let wakes = Wakes::new(Arc::clone(&router), services, PushService::Webhook);
+    let services = Arc::new(PushClients::load(&settings).unwrap());
+    let handler = PushHandler::new(Arc::clone(&router), services, PushService::Webhook);
     let job = ExternalJob {
         shard: SHARD,
         id: JobId {
@@ -320,7 +323,7 @@ async fn a_service_that_is_down_is_called_later() {
     let (sender, jobs) = mpsc::channel(1);
     sender.send(job).await.unwrap();
     drop(sender);
-    Worker::new(router, wakes).run(jobs).await;
+    Worker::new(router, handler).run(jobs).await;
     let proposed = script.proposed();
     let [roost_proto::storage::command::Command::FinishJob(finish)] = &proposed[..] else {
         panic!("one command is expected: {proposed:?}");
@@ -328,8 +331,8 @@ async fn a_service_that_is_down_is_called_later() {
     assert_eq!(finish.retry_at_ms, NOON_MS + FIRST_RETRY_MS);
     let mut calls = 0;
     while let Ok((_, body)) = server.requests.try_recv() {
-        let told: Value = serde_json::from_str(&body).unwrap();
-        assert_eq!(told["token"], "phone");
+        let payload: Value = serde_json::from_str(&body).unwrap();
+        assert_eq!(payload["token"], "phone");
         calls += 1;
     }
     assert_eq!(calls, 1, "it waits in the timetable, not here");

@@ -7,66 +7,70 @@ use reqwest::{Client, StatusCode, Url, header};
 use roost_base::config::{Push, is_loopback};
 use serde_json::json;
 
-use super::jwt::Key;
-use super::{Call, Error, answer};
-use crate::jobs::http_client::{Unusable, client};
+use super::jwt::SigningKey;
+use super::{Error, Notification, send_request};
+use crate::jobs::http_client::{SetupError, client};
 
 /// Validity of a signed token. At most 24 hours (RFC 8292, section 2).
-const TOKEN_SECONDS: u64 = 12 * 60 * 60;
+const TOKEN_TTL_SECONDS: u64 = 12 * 60 * 60;
 
-pub(super) struct Web {
+pub(super) struct WebPush {
     http: Client,
-    key: Key,
+    key: SigningKey,
     contact: String,
     hosts: Vec<String>,
 }
 
-impl Web {
-    pub(super) fn load(settings: &Push) -> Result<Option<Self>, Unusable> {
+impl WebPush {
+    pub(super) fn load(settings: &Push) -> Result<Option<Self>, SetupError> {
         if settings.web_key_file.as_os_str().is_empty() {
             return Ok(None);
         }
         let setting = "push.web_key_file";
         Ok(Some(Self {
-            http: client("https:").map_err(|source| Unusable::Tls { setting, source })?,
-            key: Key::read_ec(setting, &settings.web_key_file)?,
+            http: client("https:").map_err(|source| SetupError::Tls { setting, source })?,
+            key: SigningKey::read_ec(setting, &settings.web_key_file)?,
             contact: settings.web_contact.clone(),
             hosts: settings.web_hosts.clone(),
         }))
     }
 
-    pub(super) async fn call(&self, call: &Call<'_>) -> Result<(), Error> {
+    pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
         // A client has chosen the address. Only listed hosts are called, because others may be in the cluster's own network.
-        let endpoint = endpoint(&self.hosts, &call.target.token);
+        let endpoint = endpoint(&self.hosts, &notification.target.token);
         let endpoint = endpoint.ok_or(Error::NotConfigured)?;
-        let urgency = if call.urgent { "high" } else { "normal" };
+        let urgency = if notification.urgent {
+            "high"
+        } else {
+            "normal"
+        };
         let request = self.http.post(endpoint.clone());
         let request = request
             .header(
                 header::AUTHORIZATION,
-                self.authorization(&endpoint, call.now_ms),
+                self.authorization(&endpoint, notification.now_ms),
             )
             .header(header::CONTENT_LENGTH, 0)
-            .header("TTL", call.valid_for.as_secs())
+            .header("TTL", notification.ttl.as_secs())
             .header("Urgency", urgency)
             // A newer wake-up replaces one that has not arrived.
             .header("Topic", "messages");
-        match answer(request).await {
+        match send_request(request).await {
             Err(Error::Rejected { status }) if status == StatusCode::NOT_FOUND => {
                 Err(Error::InvalidToken)
             }
-            answered => answered.map(drop),
+            result => result.map(drop),
         }
     }
 
     pub(super) fn public_key(&self) -> String {
-        URL_SAFE_NO_PAD.encode(self.key.public())
+        URL_SAFE_NO_PAD.encode(self.key.public_key())
     }
 
     fn authorization(&self, endpoint: &Url, now_ms: u64) -> String {
         let claims = json!({
             "aud": endpoint.origin().ascii_serialization(),
-            "exp": now_ms / 1000 + TOKEN_SECONDS,
+            "exp": now_ms / 1000 + TOKEN_TTL_SECONDS,
             "sub": self.contact,
         });
         let key = self.public_key();
@@ -78,10 +82,10 @@ impl Web {
 pub(super) fn endpoint(hosts: &[String], token: &str) -> Option<Url> {
     let url = Url::parse(token).ok()?;
     let host = url.host_str()?;
-    let is_known = hosts.iter().any(|known| match known.strip_prefix('*') {
-        Some(end) => host.ends_with(end),
-        None => host == known,
+    let is_allowed = hosts.iter().any(|allowed| match allowed.strip_prefix('*') {
+        Some(suffix) => host.ends_with(suffix),
+        None => host == allowed,
     });
     let is_encrypted = url.scheme() == "https" || is_loopback(&url);
-    (is_known && is_encrypted).then_some(url)
+    (is_allowed && is_encrypted).then_some(url)
 }

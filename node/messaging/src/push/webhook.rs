@@ -4,8 +4,8 @@ use reqwest::Client;
 use roost_base::config::Push;
 use serde_json::json;
 
-use super::{Call, Error, answer};
-use crate::jobs::http_client::{Unusable, client, read_secret, signed};
+use super::{Error, Notification, send_request};
+use crate::jobs::http_client::{SetupError, client, read_secret, sign_request};
 
 pub(super) struct Webhook {
     http: Client,
@@ -14,13 +14,13 @@ pub(super) struct Webhook {
 }
 
 impl Webhook {
-    pub(super) fn load(settings: &Push) -> Result<Option<Self>, Unusable> {
+    pub(super) fn load(settings: &Push) -> Result<Option<Self>, SetupError> {
         let url = &settings.webhook_url;
         if url.is_empty() {
             return Ok(None);
         }
         Ok(Some(Self {
-            http: client(url).map_err(|source| Unusable::Tls {
+            http: client(url).map_err(|source| SetupError::Tls {
                 setting: "push.webhook_url",
                 source,
             })?,
@@ -29,15 +29,15 @@ impl Webhook {
         }))
     }
 
-    pub(super) async fn call(&self, call: &Call<'_>) -> Result<(), Error> {
+    pub(super) async fn deliver(&self, notification: &Notification<'_>) -> Result<(), Error> {
         let body = json!({
-            "user": call.user,
-            "device": call.target.device,
-            "token": call.target.token,
-            "urgent": call.urgent,
+            "user": notification.user,
+            "device": notification.target.device,
+            "token": notification.target.token,
+            "urgent": notification.urgent,
         });
         let request = self.http.post(&self.url);
-        let request = signed(request, &self.secret, call.now_ms / 1000, &body);
-        answer(request).await.map(drop)
+        let request = sign_request(request, &self.secret, notification.now_ms / 1000, &body);
+        send_request(request).await.map(drop)
     }
 }

@@ -23,12 +23,12 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::SessionContext;
 
 /// Maximum number of waiting read marks; more are rejected. Acknowledgements merge into one.
-const WAITING_MAX: usize = 256;
+const PENDING_MAX: usize = 256;
 
 /// What the client has acknowledged or marked as read, and is not yet committed.
 pub(super) struct Acks {
     context: Arc<SessionContext>,
-    waiting: VecDeque<Pending>,
+    pending: VecDeque<PendingAck>,
     /// The revision up to which the client has all receipts, and the delay of its acknowledgement. No user waits for it.
     receipts: Option<(u64, Linger)>,
     /// Delays acknowledgements, so that several merge into one command. After a pause the first one leaves at once, so that the
@@ -38,7 +38,7 @@ pub(super) struct Acks {
     in_flight: Option<BoxFuture<'static, Option<Frame>>>,
 }
 
-enum Pending {
+enum PendingAck {
     /// `client_waits`: the client receives a backlog, and sends its next acknowledgement only after the answer to this one.
     Ack {
         cursor: Cursor,
@@ -52,9 +52,9 @@ impl Acks {
     pub(super) fn new(context: Arc<SessionContext>) -> Self {
         Self {
             context,
-            waiting: VecDeque::new(),
+            pending: VecDeque::new(),
             receipts: None,
-            linger: Linger::over(),
+            linger: Linger::elapsed(),
             timer: None,
             in_flight: None,
         }
@@ -64,8 +64,8 @@ impl Acks {
     /// receives a backlog.
     pub(super) fn ack(&mut self, cursor: Cursor, client_waits: bool) {
         // The merged acknowledgement is proposed before read marks that came in between. They only need it to come first.
-        let merged = self.waiting.iter_mut().find_map(|mark| match mark {
-            Pending::Ack {
+        let merged = self.pending.iter_mut().find_map(|mark| match mark {
+            PendingAck::Ack {
                 cursor: last,
                 client_waits,
             } if last.incarnation == cursor.incarnation => Some((last, client_waits)),
@@ -76,7 +76,7 @@ impl Acks {
                 last.seq = last.seq.max(cursor.seq);
                 *waits |= client_waits;
             }
-            None => self.queue(Pending::Ack {
+            None => self.enqueue(PendingAck::Ack {
                 cursor,
                 client_waits,
             }),
@@ -93,9 +93,12 @@ impl Acks {
             })
         };
         if let Err(error) = UserId::parse(&mark.from) {
-            return reject(mark, client_errors::last(Code::Invalid, &error.to_string()));
+            return reject(
+                mark,
+                client_errors::permanent(Code::Invalid, &error.to_string()),
+            );
         }
-        if self.waiting.len() >= WAITING_MAX {
+        if self.pending.len() >= PENDING_MAX {
             return reject(
                 mark,
                 client_errors::retryable(
@@ -105,13 +108,13 @@ impl Acks {
                 ),
             );
         }
-        self.queue(Pending::Read(mark));
+        self.enqueue(PendingAck::Read(mark));
         None
     }
 
     /// The client has all receipts up to this revision.
     pub(super) fn receipts(&mut self, revision: u64) {
-        let first = || (revision, Linger::begin());
+        let first = || (revision, Linger::start());
         let (last, _) = self.receipts.get_or_insert_with(first);
         *last = revision.max(*last);
     }
@@ -120,7 +123,7 @@ impl Acks {
     /// command.
     pub(super) async fn next(&mut self) -> Option<Frame> {
         if self.in_flight.is_none() {
-            let mark = self.next_mark().await;
+            let mark = self.next_due().await;
             self.in_flight = Some(self.propose(mark));
         }
         // The future is kept until it is done, because the caller may drop this call at any await.
@@ -130,74 +133,78 @@ impl Acks {
     }
 
     /// The next mark, when it is due. Waits for ever while there is none.
-    async fn next_mark(&mut self) -> Pending {
+    async fn next_due(&mut self) -> PendingAck {
         loop {
             // The usual case: most sessions are idle, and this runs again after each frame.
-            if self.waiting.is_empty() && self.receipts.is_none() {
+            if self.pending.is_empty() && self.receipts.is_none() {
                 return std::future::pending().await;
             }
-            if let Some((revision, _)) = self.receipts.take_if(|(_, linger)| linger.is_over()) {
-                return Pending::Receipts(revision);
+            if let Some((revision, _)) = self.receipts.take_if(|(_, linger)| linger.is_elapsed()) {
+                return PendingAck::Receipts(revision);
             }
-            if !self.may_linger()
-                && let Some(mark) = self.waiting.pop_front()
+            if !self.should_linger()
+                && let Some(mark) = self.pending.pop_front()
             {
-                metrics::WAITING_MARKS.handle().decrement(1.0);
-                if matches!(mark, Pending::Ack { .. }) {
+                metrics::PENDING_ACKS.handle().decrement(1.0);
+                if matches!(mark, PendingAck::Ack { .. }) {
                     self.linger.restart();
                 }
                 return mark;
             }
-            let ack = (!self.waiting.is_empty()).then(|| self.linger.until());
-            let receipts = self.receipts.as_ref().map(|(_, linger)| linger.until());
-            if let Some(until) = ack.into_iter().chain(receipts).min() {
-                self.wait(until).await;
+            let ack = (!self.pending.is_empty()).then(|| self.linger.deadline());
+            let receipts = self.receipts.as_ref().map(|(_, linger)| linger.deadline());
+            if let Some(deadline) = ack.into_iter().chain(receipts).min() {
+                self.wait_until(deadline).await;
             }
         }
     }
 
     /// Whether only one acknowledgement waits, soon after the last one, and the client does not wait for its answer.
-    fn may_linger(&self) -> bool {
+    fn should_linger(&self) -> bool {
         let is_ack = matches!(
-            self.waiting.front(),
-            Some(Pending::Ack {
+            self.pending.front(),
+            Some(PendingAck::Ack {
                 client_waits: false,
                 ..
             })
         );
-        is_ack && self.waiting.len() == 1 && !self.linger.is_over()
+        is_ack && self.pending.len() == 1 && !self.linger.is_elapsed()
     }
 
     /// One timer serves the whole session. A new one would have to be registered after every other event of the session.
-    async fn wait(&mut self, until: Instant) {
+    async fn wait_until(&mut self, deadline: Instant) {
         let timer = self
             .timer
-            .get_or_insert_with(|| Box::pin(sleep_until(until)));
-        if timer.deadline() != until {
-            timer.as_mut().reset(until);
+            .get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        if timer.deadline() != deadline {
+            timer.as_mut().reset(deadline);
         }
         timer.await;
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.receipts.is_none() && self.in_flight.is_none()
+        self.pending.is_empty() && self.receipts.is_none() && self.in_flight.is_none()
     }
 
-    fn queue(&mut self, mark: Pending) {
-        metrics::WAITING_MARKS.handle().increment(1.0);
-        self.waiting.push_back(mark);
+    fn enqueue(&mut self, mark: PendingAck) {
+        metrics::PENDING_ACKS.handle().increment(1.0);
+        self.pending.push_back(mark);
     }
 
-    fn propose(&self, mark: Pending) -> BoxFuture<'static, Option<Frame>> {
+    fn propose(&self, mark: PendingAck) -> BoxFuture<'static, Option<Frame>> {
         let context = Arc::clone(&self.context);
         Box::pin(async move {
             match mark {
-                Pending::Ack {
+                PendingAck::Ack {
                     cursor,
                     client_waits,
-                } => Some(Frame::Ack(ack(&context, cursor, client_waits).await)),
-                Pending::Read(mark) => Some(Frame::Read(read(&context, mark).await)),
-                Pending::Receipts(revision) => {
+                } => Some(Frame::Ack(
+                    propose_ack(&context, cursor, client_waits).await,
+                )),
+                PendingAck::Read(mark) => {
+                    Some(Frame::Read(propose_read_mark(&context, mark).await))
+                }
+                PendingAck::Receipts(revision) => {
                     let command = command::Command::ReceiptAck(storage::ReceiptAck {
                         user: context.identity.user.to_string(),
                         device: context.identity.device,
@@ -216,29 +223,29 @@ impl Acks {
 /// stay away for long.
 impl Drop for Acks {
     fn drop(&mut self) {
-        let waiting = std::mem::take(&mut self.waiting);
-        metrics::WAITING_MARKS
+        let pending = std::mem::take(&mut self.pending);
+        metrics::PENDING_ACKS
             .handle()
-            .decrement(waiting.len() as f64);
-        let mut last: Vec<_> = self.in_flight.take().into_iter().collect();
-        let acks = waiting.into_iter();
-        let acks = acks.filter(|mark| matches!(mark, Pending::Ack { .. }));
-        last.extend(acks.map(|ack| self.propose(ack)));
+            .decrement(pending.len() as f64);
+        let mut proposals: Vec<_> = self.in_flight.take().into_iter().collect();
+        let acks = pending.into_iter();
+        let acks = acks.filter(|mark| matches!(mark, PendingAck::Ack { .. }));
+        proposals.extend(acks.map(|ack| self.propose(ack)));
         // When the process ends there is no runtime.
-        if !last.is_empty()
+        if !proposals.is_empty()
             && let Ok(runtime) = Handle::try_current()
         {
-            let said = async move {
-                for saying in last {
-                    saying.await;
+            let flush = async move {
+                for proposal in proposals {
+                    proposal.await;
                 }
             };
-            self.context.tasks.spawn_on(said, &runtime);
+            self.context.tasks.spawn_on(flush, &runtime);
         }
     }
 }
 
-async fn ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> AckResponse {
+async fn propose_ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> AckResponse {
     loop {
         let ack = storage::Ack {
             user: context.identity.user.to_string(),
@@ -268,14 +275,14 @@ async fn ack(context: &SessionContext, cursor: Cursor, client_waits: bool) -> Ac
             other => {
                 return AckResponse {
                     cursor: Some(cursor),
-                    error: Some(error_of(other)),
+                    error: Some(to_client_error(other)),
                 };
             }
         }
     }
 }
 
-async fn read(context: &SessionContext, mark: ReadMark) -> ReadResponse {
+async fn propose_read_mark(context: &SessionContext, mark: ReadMark) -> ReadResponse {
     let command = command::Command::Read(storage::Read {
         user: context.identity.user.to_string(),
         device: context.identity.device,
@@ -289,7 +296,7 @@ async fn read(context: &SessionContext, mark: ReadMark) -> ReadResponse {
             outcome: Some(outcome::Outcome::Done(_)),
             ..
         }) => None,
-        other => Some(error_of(other)),
+        other => Some(to_client_error(other)),
     };
     ReadResponse {
         from: mark.from,
@@ -298,7 +305,7 @@ async fn read(context: &SessionContext, mark: ReadMark) -> ReadResponse {
     }
 }
 
-fn error_of(outcome: Result<Outcome, router::Error>) -> Error {
+fn to_client_error(outcome: Result<Outcome, router::Error>) -> Error {
     match outcome.map(|outcome| outcome.outcome) {
         Ok(Some(outcome::Outcome::Rejected(error))) => error,
         Ok(_) => client_errors::retryable(Code::Internal, "unexpected answer from the leader", 0),

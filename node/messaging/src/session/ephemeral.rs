@@ -17,175 +17,186 @@ use super::SessionContext;
 use crate::accounts::ephemeral::{Audience, request, send};
 
 /// Signals of a session that wait. Further ones are dropped.
-const WAITING_MAX: usize = 32;
+const PENDING_MAX: usize = 32;
 
 /// The shortest time between two announcements of a presence.
-const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A device that connects again within this time has not left.
-const LEFT_AFTER: Duration = Duration::from_secs(5);
+const OFFLINE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Bytes of the texts in a presence.
 const PRESENCE_BYTES_MAX: usize = 2048;
 
 /// The signals of one session.
-pub(super) struct Signals {
+pub(super) struct EphemeralEvents {
     context: Arc<SessionContext>,
     /// `None` until there is a signal: most sessions never send any.
-    voice: Option<Box<Voice>>,
+    sender: Option<Box<SenderHandle>>,
 }
 
 /// The way to the task that sends.
-struct Voice {
+struct SenderHandle {
     presence: watch::Sender<Presence>,
-    others: mpsc::Sender<Box<EphemeralRequest>>,
+    events: mpsc::Sender<Box<EphemeralRequest>>,
 }
 
-impl Signals {
+impl EphemeralEvents {
     pub(super) fn new(context: Arc<SessionContext>) -> Self {
         Self {
             context,
-            voice: None,
+            sender: None,
         }
     }
 
     /// Sends a signal of the client. A presence without a recipient is for every contact that may see it.
-    pub(super) fn send(&mut self, signal: EphemeralEvent) {
-        let is_presence = matches!(signal.event, Some(ephemeral_event::Event::Presence(_)));
-        match signal.event {
+    pub(super) fn send(&mut self, event: EphemeralEvent) {
+        let is_presence = matches!(event.event, Some(ephemeral_event::Event::Presence(_)));
+        match event.event {
             Some(ephemeral_event::Event::Presence(presence)) if is_too_long(&presence) => {}
-            Some(ephemeral_event::Event::Presence(presence)) if signal.to.is_empty() => {
-                self.voice().presence.send_replace(presence);
+            Some(ephemeral_event::Event::Presence(presence)) if event.to.is_empty() => {
+                self.sender().presence.send_replace(presence);
             }
             // Only the server itself sends these.
             Some(ephemeral_event::Event::Pubsub(_) | ephemeral_event::Event::Iq(_)) => {}
-            said => self.say(signal.to, said, is_presence),
+            other => self.enqueue(event.to, other, is_presence),
         }
     }
 
     /// Takes a signal for the client. Returns what the client gets.
-    pub(super) fn take(&mut self, request: EphemeralRequest) -> Option<EphemeralEvent> {
-        let signal = request.event?;
-        let by = &self.context.identity;
-        let is_own = signal.device == by.device && signal.from == by.user.as_str();
-        if is_own && matches!(signal.event, Some(ephemeral_event::Event::Presence(_))) {
+    pub(super) fn handle_incoming(&mut self, request: EphemeralRequest) -> Option<EphemeralEvent> {
+        let event = request.event?;
+        let identity = &self.context.identity;
+        let is_own = event.device == identity.device && event.from == identity.user.as_str();
+        if is_own && matches!(event.event, Some(ephemeral_event::Event::Presence(_))) {
             return None;
         }
         let presence = self
-            .voice
+            .sender
             .as_ref()
-            .map(|voice| voice.presence.borrow().clone());
-        if let Some(presence) = presence.filter(|now| request.wants_presence && now.online) {
+            .map(|sender| sender.presence.borrow().clone());
+        if let Some(presence) = presence.filter(|current| request.wants_presence && current.online)
+        {
             let response = ephemeral_event::Event::Presence(presence);
-            self.say(signal.from.clone(), Some(response), false);
+            self.enqueue(event.from.clone(), Some(response), false);
         }
-        signal.event.is_some().then_some(signal)
+        event.event.is_some().then_some(event)
     }
 
-    fn say(&mut self, to: String, signal: Option<ephemeral_event::Event>, asks: bool) {
-        let said = request(&self.context.identity, to, signal, asks);
+    fn enqueue(&mut self, to: String, event: Option<ephemeral_event::Event>, wants_presence: bool) {
+        let outgoing = request(&self.context.identity, to, event, wants_presence);
         // A full queue drops the signal.
-        let _ = self.voice().others.try_send(Box::new(said));
+        let _ = self.sender().events.try_send(Box::new(outgoing));
     }
 
-    fn voice(&mut self) -> &Voice {
-        self.voice.get_or_insert_with(|| {
-            let (presence, announced) = watch::channel(Presence::default());
-            let (others, waiting) = mpsc::channel(WAITING_MAX);
+    fn sender(&mut self) -> &SenderHandle {
+        self.sender.get_or_insert_with(|| {
+            let (presence, presence_rx) = watch::channel(Presence::default());
+            let (events, events_rx) = mpsc::channel(PENDING_MAX);
             let context = Arc::clone(&self.context);
-            let stopping = context.router.context.shutdown.clone();
-            let speaking = speak(context, announced, waiting);
-            tokio::spawn(async move { stopping.run_until_cancelled(speaking).await });
-            Box::new(Voice { presence, others })
+            let shutdown = context.router.context.shutdown.clone();
+            let task = run_sender(context, presence_rx, events_rx);
+            tokio::spawn(async move { shutdown.run_until_cancelled(task).await });
+            Box::new(SenderHandle { presence, events })
         })
     }
 }
 
 fn is_too_long(presence: &Presence) -> bool {
-    let texts = [
+    let fields = [
         &presence.show,
         &presence.text,
         &presence.avatar,
         &presence.payload,
     ];
-    texts.iter().map(|text| text.len()).sum::<usize>() > PRESENCE_BYTES_MAX
+    fields.iter().map(|text| text.len()).sum::<usize>() > PRESENCE_BYTES_MAX
 }
 
 /// Sends signals until the session has ended, and then tells the contacts that the user has left.
-async fn speak(
+async fn run_sender(
     context: Arc<SessionContext>,
     mut presence: watch::Receiver<Presence>,
-    mut others: mpsc::Receiver<Box<EphemeralRequest>>,
+    mut events: mpsc::Receiver<Box<EphemeralRequest>>,
 ) {
-    let (mut told, mut next_at) = (Presence::default(), Instant::now());
+    let (mut announced, mut next_at) = (Presence::default(), Instant::now());
     loop {
         tokio::select! {
-            Ok(now) = changed(&mut presence, next_at) => {
+            Ok(current) = next_presence(&mut presence, next_at) => {
                 // Boxed, because every session that is online has this task, and seldom announces anything.
-                match Box::pin(announce(&context, &told, &now)).await {
-                    Ok(()) => told = now,
+                match Box::pin(announce(&context, &announced, &current)).await {
+                    Ok(()) => announced = current,
                     // Retried for as long as the session lasts.
                     Err(_) if presence.has_changed().is_ok() => presence.mark_changed(),
                     Err(_) => {}
                 }
-                next_at = Instant::now() + ANNOUNCE_EVERY;
+                next_at = Instant::now() + ANNOUNCE_INTERVAL;
             }
-            Some(said) = others.recv() => drop(Box::pin(send(&context.router, *said)).await),
+            Some(request) = events.recv() => drop(Box::pin(send(&context.router, *request)).await),
             else => break,
         }
     }
-    if !told.online {
+    if !announced.online {
         return;
     }
-    sleep(LEFT_AFTER).await;
-    Box::pin(leave(&context)).await;
+    sleep(OFFLINE_GRACE_PERIOD).await;
+    Box::pin(announce_offline(&context)).await;
 }
 
 /// Tells the contacts the new presence of the user. Fails while the user's fan-out rate is in debt.
-async fn announce(context: &SessionContext, told: &Presence, now: &Presence) -> Result<(), Error> {
-    let (router, by) = (&*context.router, &context.identity);
-    let signals = async {
-        let Some(audience) = Audience::of(router, by).await else {
+async fn announce(
+    context: &SessionContext,
+    announced: &Presence,
+    current: &Presence,
+) -> Result<(), Error> {
+    let (router, identity) = (&*context.router, &context.identity);
+    let send_events = async {
+        let Some(audience) = Audience::load(router, identity).await else {
             return FanOut::default();
         };
-        let is_new = now.online && !told.online;
-        let now = ephemeral_event::Event::Presence(now.clone());
-        audience.tell(router, by, &now, is_new).await
+        let is_new = current.online && !announced.online;
+        let current = ephemeral_event::Event::Presence(current.clone());
+        audience.broadcast(router, identity, &current, is_new).await
     };
-    context.limiter.broadcast(&by.user, signals).await?;
-    if told.online && !now.online {
-        note_absence(context).await;
+    context
+        .limiter
+        .broadcast(&identity.user, send_events)
+        .await?;
+    if announced.online && !current.online {
+        record_last_seen(context).await;
     }
     Ok(())
 }
 
 /// Tells the contacts that the user has left, unless the device is back.
-async fn leave(context: &SessionContext) {
-    let (router, by) = (&*context.router, &context.identity);
-    let audience = Audience::of(router, by).await;
+async fn announce_offline(context: &SessionContext) {
+    let (router, identity) = (&*context.router, &context.identity);
+    let audience = Audience::load(router, identity).await;
     if let Some(audience) = audience.filter(|audience| !audience.is_attached) {
-        let gone = ephemeral_event::Event::Presence(Presence::default());
+        let offline = ephemeral_event::Event::Presence(Presence::default());
         // This follows an announcement, so it is charged but never rejected.
-        let fan_out = Some(audience.tell(router, by, &gone, false).await);
-        context.limiter.rates.charge_fan_out(&by.user, fan_out);
-        note_absence(context).await;
+        let fan_out = Some(audience.broadcast(router, identity, &offline, false).await);
+        context
+            .limiter
+            .rates
+            .charge_fan_out(&identity.user, fan_out);
+        record_last_seen(context).await;
     }
 }
 
 /// Notes when the user was last seen.
-async fn note_absence(context: &SessionContext) {
-    let left = command::Command::TouchDevice(TouchDevice {
+async fn record_last_seen(context: &SessionContext) {
+    let touch = command::Command::TouchDevice(TouchDevice {
         user: context.identity.user.to_string(),
         device: context.identity.device,
         has_left: true,
     });
-    if let Err(error) = context.propose(encode_lingering(left)).await {
+    if let Err(error) = context.propose(encode_lingering(touch)).await {
         tracing::debug!(%error, "it is not noted when a user was last seen");
     }
 }
 
 /// The next presence, but not before this time. An error: the session has ended.
-async fn changed(
+async fn next_presence(
     presence: &mut watch::Receiver<Presence>,
     not_before: Instant,
 ) -> Result<Presence, RecvError> {

@@ -14,21 +14,21 @@ use roost_proto::v1::{ClientFrame, Code, Goodbye, Pong, ReadResponse};
 use tokio::time::Instant;
 
 use super::acks::Acks;
-use super::ephemeral::Signals;
+use super::ephemeral::EphemeralEvents;
 use super::outgoing::Outgoing;
-use super::receive::{Event, Purpose, Receive};
+use super::receive::{ReceiveEvent, ReceiveState, SessionMode};
 use super::sends::{self, Sends};
-use super::{Broken, SessionContext};
+use super::{FrameReadError, SessionContext};
 use crate::limiter::DeviceRate;
 
 /// A session ends when its client reads so little for this long that nothing can be pushed to it.
-const UNREAD_MAX: Duration = Duration::from_secs(10);
+const SLOW_CONSUMER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum length of an id or name that an answer repeats. Valid ids and names are far shorter: see [`roost_base::types`].
 const ECHOED_BYTES_MAX: usize = 128;
 
 /// Why a session ended, as a metric label.
-pub(super) type Reason = &'static str;
+pub(super) type CloseReason = &'static str;
 
 /// A session whose device has logged in.
 pub(super) struct Session<'a> {
@@ -37,45 +37,45 @@ pub(super) struct Session<'a> {
     rate: Option<DeviceRate>,
     sends: Sends,
     acks: Acks,
-    signals: Signals,
-    receive: Receive,
+    ephemeral: EphemeralEvents,
+    receive: ReceiveState,
     outgoing: &'a Outgoing,
     /// Since when at least half of the queue of outgoing frames has been full.
-    crowded_since: Option<Instant>,
+    congested_since: Option<Instant>,
 }
 
 impl<'a> Session<'a> {
     pub(super) fn new(
         context: Arc<SessionContext>,
-        purpose: Purpose,
+        purpose: SessionMode,
         outgoing: &'a Outgoing,
     ) -> Self {
         Self {
             sends: Sends::new(Arc::clone(&context)),
             acks: Acks::new(Arc::clone(&context)),
-            signals: Signals::new(Arc::clone(&context)),
-            receive: Receive::new(Arc::clone(&context), purpose),
+            ephemeral: EphemeralEvents::new(Arc::clone(&context)),
+            receive: ReceiveState::new(Arc::clone(&context), purpose),
             context,
             rate: None,
             outgoing,
-            crowded_since: None,
+            congested_since: None,
         }
     }
 
     /// Serves the client until the session ends.
-    pub(super) async fn run<S>(&mut self, incoming: &mut S) -> Reason
+    pub(super) async fn run<S>(&mut self, incoming: &mut S) -> CloseReason
     where
-        S: Stream<Item = Result<ClientFrame, Broken>> + Unpin,
+        S: Stream<Item = Result<ClientFrame, FrameReadError>> + Unpin,
     {
         loop {
             let response = tokio::select! {
                 frame = incoming.next() => match frame {
                     Some(Ok(frame)) => match self.on_frame(frame) {
                         Ok(response) => response,
-                        Err(goodbye) => return self.end(goodbye),
+                        Err(goodbye) => return self.close(goodbye),
                     },
-                    Some(Err(Broken::Connection)) => return "broken",
-                    Some(Err(Broken::Frame(error))) => return self.end(error),
+                    Some(Err(FrameReadError::Connection)) => return "broken",
+                    Some(Err(FrameReadError::Frame(error))) => return self.close(error),
                     // `finish` is called behind the loop. Awaiting it here would make the future of every session larger.
                     None => break,
                 },
@@ -86,17 +86,17 @@ impl<'a> Session<'a> {
                     None
                 }
                 response = self.acks.next() => response,
-                received = pushed(&mut self.receive, self.outgoing) => match received {
-                    Event::Frame(frame) => Some(frame),
-                    Event::Signal(signal) => self.signals.take(signal).map(Out::Ephemeral),
-                    Event::Over(error) => return self.end(error),
+                received = next_push(&mut self.receive, self.outgoing) => match received {
+                    ReceiveEvent::Frame(frame) => Some(frame),
+                    ReceiveEvent::Ephemeral(event) => self.ephemeral.handle_incoming(event).map(Out::Ephemeral),
+                    ReceiveEvent::Closed(error) => return self.close(error),
                 },
             };
             if let Some(response) = response {
                 self.outgoing.send(response);
             }
-            if self.outgoing.is_over() || self.is_unread_for_long() {
-                return self.end(client_errors::retryable(
+            if self.outgoing.has_failed() || self.is_slow_consumer() {
+                return self.close(client_errors::retryable(
                     Code::SlowConsumer,
                     "the client does not read the frames that it is sent",
                     0,
@@ -108,18 +108,18 @@ impl<'a> Session<'a> {
 
     /// Whether nothing could be pushed for [`UNREAD_MAX`], because the client reads too little. Such a client would not learn
     /// that its device was removed, and would continue to send.
-    fn is_unread_for_long(&mut self) -> bool {
-        if self.outgoing.has_room() {
-            self.crowded_since = None;
+    fn is_slow_consumer(&mut self) -> bool {
+        if self.outgoing.has_capacity() {
+            self.congested_since = None;
             return false;
         }
-        let since = self.crowded_since.get_or_insert_with(Instant::now);
-        since.elapsed() > UNREAD_MAX
+        let since = self.congested_since.get_or_insert_with(Instant::now);
+        since.elapsed() > SLOW_CONSUMER_TIMEOUT
     }
 
     /// The client has closed its sending side. What it has sent is still answered, as long as it reads.
-    async fn finish(&mut self) -> Reason {
-        while !(self.outgoing.is_over() || self.is_idle()) {
+    async fn finish(&mut self) -> CloseReason {
+        while !(self.outgoing.has_failed() || self.is_idle()) {
             let responses: Vec<Out> = tokio::select! {
                 responses = self.sends.next() => responses.into_iter().map(Out::Send).collect(),
                 response = self.acks.next() => response.into_iter().collect(),
@@ -137,20 +137,20 @@ impl<'a> Session<'a> {
 
     fn on_frame(&mut self, frame: ClientFrame) -> Result<Option<Out>, roost_proto::v1::Error> {
         if echoed_bytes(&frame) > ECHOED_BYTES_MAX {
-            let why = "an id or a name is longer than 128 bytes";
-            return Err(client_errors::last(Code::Invalid, why));
+            let reason = "an id or a name is longer than 128 bytes";
+            return Err(client_errors::permanent(Code::Invalid, reason));
         }
-        self.receive.client_is_here();
+        self.receive.on_client_frame();
         let cost = frame.frame.as_ref().and_then(admission::frame);
         if let Some(Err(error)) = cost.map(|cost| self.charge(cost)) {
-            return Ok(frame.frame.and_then(|frame| rejection(frame, error)));
+            return Ok(frame.frame.and_then(|frame| rejection_frame(frame, error)));
         }
         Ok(match frame.frame {
             Some(In::Send(send)) => self.sends.push(send).map(Out::Send),
             Some(In::Ack(ack)) => self.receive.on_ack(ack.cursor).map_or_else(
                 |rejected| Some(Out::Ack(rejected)),
-                |(cursor, is_amid_much)| {
-                    self.acks.ack(cursor, is_amid_much);
+                |(cursor, has_backlog)| {
+                    self.acks.ack(cursor, has_backlog);
                     None
                 },
             ),
@@ -161,22 +161,22 @@ impl<'a> Session<'a> {
                 }
                 None
             }
-            Some(In::Ephemeral(signal)) => {
+            Some(In::Ephemeral(event)) => {
                 if self.receive.is_attached() {
-                    self.signals.send(signal);
+                    self.ephemeral.send(event);
                 }
                 None
             }
             Some(In::Ping(ping)) => Some(Out::Pong(Pong { nonce: ping.nonce })),
             Some(In::Hello(_)) => {
-                return Err(client_errors::last(
+                return Err(client_errors::permanent(
                     Code::Invalid,
                     "Hello may be sent only once",
                 ));
             }
             // A frame of a later version. It is rejected, because ignoring it could lose a message.
             None => {
-                return Err(client_errors::last(
+                return Err(client_errors::permanent(
                     Code::Invalid,
                     "the frame is empty, or of a type that this server does not know",
                 ));
@@ -186,17 +186,19 @@ impl<'a> Session<'a> {
 
     /// Charges a frame to the message rate of its user.
     fn charge(&mut self, cost: MessageCost) -> Result<(), roost_proto::v1::Error> {
-        let (rates, by) = (&self.context.limiter.rates, &self.context.identity);
+        let (rates, identity) = (&self.context.limiter.rates, &self.context.identity);
         if self.rate.is_none() {
-            self.rate = rates.of(&by.user, by.device);
+            self.rate = rates.for_device(&identity.user, identity.device);
         }
         let has_other_devices = self.context.has_other_devices.load(Ordering::Relaxed);
         let rate = self.rate.as_ref();
-        rate.map_or(Ok(()), |rate| rates.take(rate, cost, has_other_devices))
+        rate.map_or(Ok(()), |rate| {
+            rates.try_charge(rate, cost, has_other_devices)
+        })
     }
 
-    fn end(&self, error: roost_proto::v1::Error) -> Reason {
-        let reason = reason_of(error.code());
+    fn close(&self, error: roost_proto::v1::Error) -> CloseReason {
+        let reason = close_reason(error.code());
         self.outgoing.send_last(Out::Goodbye(Goodbye {
             error: Some(error),
             ..Goodbye::default()
@@ -206,7 +208,7 @@ impl<'a> Session<'a> {
 }
 
 /// Returns the response to a frame that exceeds the rate, if the frame has one.
-fn rejection(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
+fn rejection_frame(frame: In, error: roost_proto::v1::Error) -> Option<Out> {
     match frame {
         In::Send(send) => Some(Out::Send(sends::reject(send.id, send.to, error))),
         In::Read(mark) => Some(Out::Read(ReadResponse {
@@ -230,14 +232,14 @@ fn echoed_bytes(frame: &ClientFrame) -> usize {
 
 /// The next push, once the client has read enough to make room for it. A session that only sends gets no pushes but its end,
 /// which needs no room.
-async fn pushed(receive: &mut Receive, outgoing: &Outgoing) -> Event {
-    if receive.is_pushed_to() {
-        outgoing.room().await;
+async fn next_push(receive: &mut ReceiveState, outgoing: &Outgoing) -> ReceiveEvent {
+    if receive.receives_pushes() {
+        outgoing.wait_for_capacity().await;
     }
     receive.next().await
 }
 
-pub(super) fn reason_of(code: Code) -> Reason {
+pub(super) fn close_reason(code: Code) -> CloseReason {
     match code {
         Code::Unauthenticated => "unauthenticated",
         Code::Displaced => "displaced",

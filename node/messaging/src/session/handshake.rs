@@ -11,8 +11,10 @@ use roost_proto::v1::client_frame::Frame;
 use roost_proto::v1::{Attach, ClientFrame, Code, Cursor, Epoch, Error, Hello, Welcome};
 use roost_state::shard;
 
-use super::receive::Purpose;
-use super::{Broken, LOCAL_WINDOW_MAX, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX};
+use super::receive::SessionMode;
+use super::{
+    FrameReadError, LOCAL_WINDOW_MAX, SessionSettings, WINDOW_BYTES_MAX, WINDOW_ENTRIES_MAX,
+};
 use crate::accounts::{Accounts, Credential, Identity};
 
 /// A session that has sent no hello within this time ends. On every port, a connection that has made no valid request within this
@@ -26,7 +28,7 @@ const RECEIVED_SEQS_MAX: usize = 32;
 pub(super) struct Login {
     pub(super) identity: Identity,
     pub(super) welcome: Welcome,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: SessionMode,
     pub(super) has_other_devices: bool,
     /// The user's lookup budget may be spent.
     pub(super) is_restricted: bool,
@@ -40,26 +42,31 @@ pub(super) async fn open<S>(
     connection: Connection,
 ) -> Result<Option<Login>, Error>
 where
-    S: Stream<Item = Result<ClientFrame, Broken>> + Unpin,
+    S: Stream<Item = Result<ClientFrame, FrameReadError>> + Unpin,
 {
     let first = tokio::time::timeout(HELLO_TIMEOUT, incoming.next())
         .await
-        .map_err(|_| client_errors::last(Code::Invalid, "no Hello was received in time"))?;
+        .map_err(|_| client_errors::permanent(Code::Invalid, "no Hello was received in time"))?;
     let hello = match first {
-        None | Some(Err(Broken::Connection)) => return Ok(None),
-        Some(Err(Broken::Frame(error))) => return Err(error),
+        None | Some(Err(FrameReadError::Connection)) => return Ok(None),
+        Some(Err(FrameReadError::Frame(error))) => return Err(error),
         Some(Ok(ClientFrame {
             frame: Some(Frame::Hello(hello)),
         })) => hello,
-        Some(Ok(_)) => return Err(client_errors::last(Code::Invalid, "Hello must come first")),
+        Some(Ok(_)) => {
+            return Err(client_errors::permanent(
+                Code::Invalid,
+                "Hello must come first",
+            ));
+        }
     };
-    connection.has_asked();
-    welcome(accounts, settings, &connection, hello)
+    connection.record_request();
+    handle_hello(accounts, settings, &connection, hello)
         .await
         .map(Some)
 }
 
-async fn welcome(
+async fn handle_hello(
     accounts: &Accounts,
     settings: &SessionSettings,
     connection: &Connection,
@@ -70,32 +77,33 @@ async fn welcome(
         device: hello.device,
         key: hello.key,
     };
-    let (identity, known) = accounts.log_in(connection, credential).await?;
-    let epoch = known.epoch.unwrap_or_default();
-    let committed = known.cursor.unwrap_or_default();
+    let (identity, authenticated) = accounts.log_in(connection, credential).await?;
+    let epoch = authenticated.epoch.unwrap_or_default();
+    let committed = authenticated.cursor.unwrap_or_default();
     let attach = hello.attach.as_ref();
-    let shared = attach.and_then(|attach| last_shared(attach, &known));
+    let shared = attach.and_then(|attach| last_shared_cursor(attach, &authenticated));
     let cursor = match attach.and_then(|attach| attach.cursor) {
         Some(claimed) => {
             let claimed = shared
-                .filter(|_| is_foreign(&known, claimed.seq))
+                .filter(|_| is_foreign(&authenticated, claimed.seq))
                 .unwrap_or(claimed);
-            let within = settings.request_timeout;
-            claim(&accounts.router, &identity, committed, claimed, within).await?
+            let timeout = settings.request_timeout;
+            commit_claimed_cursor(&accounts.router, &identity, committed, claimed, timeout).await?
         }
         None => committed,
     };
     // A session that attaches later would miss it if the budget were spent meanwhile.
-    let is_restricted = known.is_restricted || attach.is_some_and(|attach| attach.on_first_frame);
-    let purpose = Purpose {
+    let is_restricted =
+        authenticated.is_restricted || attach.is_some_and(|attach| attach.on_first_frame);
+    let purpose = SessionMode {
         attach: hello
             .attach
-            .map(|attach| start(&attach, cursor, epoch, connection)),
+            .map(|attach| receive_options(&attach, cursor, epoch, connection)),
         watch: hello.watch,
     };
     let welcome = Welcome {
         node: settings.node.clone(),
-        server_time_ms: known.server_time_ms,
+        server_time_ms: authenticated.server_time_ms,
         cursor: Some(cursor),
         in_flight_max: settings.in_flight_max,
         body_bytes_max: u32::try_from(settings.queue.body_bytes_max).unwrap_or(u32::MAX),
@@ -104,7 +112,7 @@ async fn welcome(
         ttl_max_ms: settings.queue.ttl_max_ms,
         epoch: Some(epoch),
         conversation_in_flight_max: settings.conversation_in_flight_max,
-        restores: accounts.router.placement().restorations.clone(),
+        restores: accounts.router.placement().restores.clone(),
         rewind_to: shared.map(|shared| {
             if shared.seq > cursor.seq {
                 shared
@@ -117,15 +125,15 @@ async fn welcome(
         identity,
         welcome,
         purpose,
-        has_other_devices: known.has_other_devices,
+        has_other_devices: authenticated.has_other_devices,
         is_restricted,
     })
 }
 
 /// If a restore has discarded the client's newest entries, returns the last entry that the client
 /// is known to share with this cluster.
-fn last_shared(attach: &Attach, known: &Authenticated) -> Option<Cursor> {
-    let incarnation = known.cursor?.incarnation;
+fn last_shared_cursor(attach: &Attach, authenticated: &Authenticated) -> Option<Cursor> {
+    let incarnation = authenticated.cursor?.incarnation;
     if attach
         .cursor
         .is_some_and(|cursor| cursor.incarnation != incarnation)
@@ -135,25 +143,26 @@ fn last_shared(attach: &Attach, known: &Authenticated) -> Option<Cursor> {
     let received = attach.received_seqs.iter().take(RECEIVED_SEQS_MAX).copied();
     let seqs = received.chain(attach.cursor.map(|cursor| cursor.seq));
     let newest = seqs.clone().next()?;
-    let shared = seqs.filter(|&seq| seq <= known.newest_seq && !is_foreign(known, seq));
-    is_foreign(known, newest).then(|| Cursor {
+    let shared =
+        seqs.filter(|&seq| seq <= authenticated.newest_seq && !is_foreign(authenticated, seq));
+    is_foreign(authenticated, newest).then(|| Cursor {
         incarnation,
         seq: shared.max().unwrap_or(0),
     })
 }
 
-fn is_foreign(known: &Authenticated, seq: u64) -> bool {
-    shard::is_foreign(&known.lost, known.newest_seq, seq)
+fn is_foreign(authenticated: &Authenticated, seq: u64) -> bool {
+    shard::is_foreign(&authenticated.lost, authenticated.newest_seq, seq)
 }
 
 /// Commits the cursor of a hello before anything is pushed. It is an acknowledgement whose answer the client may never have
 /// received.
-async fn claim(
+async fn commit_claimed_cursor(
     router: &Router,
     identity: &Identity,
     committed: Cursor,
     claimed: Cursor,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Cursor, Error> {
     if claimed.incarnation == committed.incarnation && claimed.seq <= committed.seq {
         return Ok(committed);
@@ -165,7 +174,7 @@ async fn claim(
             cursor: Some(claimed),
         };
         let outcome = router
-            .propose(identity.shard, command::Command::Ack(ack), within)
+            .propose(identity.shard, command::Command::Ack(ack), timeout)
             .await
             .map_err(|error| client_errors::from_router(&error))?;
         match outcome.outcome {
@@ -174,7 +183,7 @@ async fn claim(
             Some(outcome::Outcome::Ack(_)) => return Ok(claimed),
             Some(outcome::Outcome::Rejected(error)) => return Err(error),
             _ => {
-                return Err(client_errors::last(
+                return Err(client_errors::permanent(
                     Code::Internal,
                     "unexpected answer from the leader",
                 ));
@@ -183,25 +192,25 @@ async fn claim(
     }
 }
 
-fn start(
+fn receive_options(
     attach: &Attach,
     cursor: Cursor,
     epoch: Epoch,
     connection: &Connection,
-) -> super::receive::Start {
+) -> super::receive::ReceiveOptions {
     let (entries_max, bytes_max) = match connection.address {
         Some(_) => (WINDOW_ENTRIES_MAX, WINDOW_BYTES_MAX),
         None => LOCAL_WINDOW_MAX,
     };
-    super::receive::Start {
+    super::receive::ReceiveOptions {
         cursor,
         window_entries: match attach.window_entries {
             0 => WINDOW_ENTRIES_MAX,
-            wanted => wanted.min(entries_max),
+            requested => requested.min(entries_max),
         },
         window_bytes: match attach.window_bytes {
             0 => WINDOW_BYTES_MAX,
-            wanted => wanted.min(bytes_max),
+            requested => requested.min(bytes_max),
         },
         epoch,
         // Only another restore of the cluster can have issued a higher term than the current one.
@@ -210,7 +219,7 @@ fn start(
             client => client.unwrap_or(epoch),
         },
         on_first_frame: attach.on_first_frame,
-        is_page: connection.is_page,
+        is_browser: connection.is_browser,
     }
 }
 
@@ -219,13 +228,13 @@ mod tests {
     use std::sync::Arc;
 
     use roost_base::types::UserId;
-    use roost_cluster::testing::{SHARD, Script, answered, command_of, router};
+    use roost_cluster::testing::{MockPeers, SHARD, outcome_response, proposed_command, router};
     use roost_proto::storage::{AckOutcome, Done};
 
     use super::*;
 
     #[test]
-    fn a_client_of_another_restore_rewinds_to_the_last_shared_entry() {
+    fn client_from_another_restore_rewinds_to_last_shared_entry() {
         let (own, lower, higher) = (1 << 40, 1 << 38, 1 << 41);
         let at = |seq| {
             Some(Cursor {
@@ -233,7 +242,7 @@ mod tests {
                 seq,
             })
         };
-        let known = Authenticated {
+        let authenticated = Authenticated {
             cursor: at(3),
             lost: vec![roost_proto::v1::Range {
                 first: 11,
@@ -248,7 +257,7 @@ mod tests {
                 received_seqs: received.to_vec(),
                 ..Attach::default()
             };
-            last_shared(&attach, &known)
+            last_shared_cursor(&attach, &authenticated)
         };
         for foreign in [lower, higher] {
             assert_eq!(shared(at(foreign), &[]), at(0));
@@ -263,17 +272,19 @@ mod tests {
     /// Regression: the message directly behind a client's cursor had expired. The session began behind that message, and the
     /// client was never told of it. Found by the simulation.
     #[tokio::test]
-    async fn a_session_begins_at_the_cursor_that_its_client_came_with() {
+    async fn session_starts_at_client_cursor() {
         let at = |seq| Cursor {
             incarnation: 1,
             seq,
         };
-        let script = Arc::new(Script::new(move |_, request| match command_of(request)? {
-            command::Command::Ack(_) => answered(outcome::Outcome::Ack(AckOutcome {
-                cursor: Some(at(3)),
-                more: false,
-            })),
-            _ => answered(outcome::Outcome::Done(Done { more: false })),
+        let script = Arc::new(MockPeers::new(move |_, request| {
+            match proposed_command(request)? {
+                command::Command::Ack(_) => outcome_response(outcome::Outcome::Ack(AckOutcome {
+                    cursor: Some(at(3)),
+                    more: false,
+                })),
+                _ => outcome_response(outcome::Outcome::Done(Done { more: false })),
+            }
         }));
         let identity = Identity {
             user: UserId::parse("bob").expect("a name"),
@@ -281,8 +292,9 @@ mod tests {
             shard: SHARD,
             has_password: false,
         };
-        let within = Duration::from_secs(1);
-        let begins = claim(&router(&script), &identity, at(1), at(2), within).await;
-        assert_eq!(begins, Ok(at(2)));
+        let timeout = Duration::from_secs(1);
+        let cursor =
+            commit_claimed_cursor(&router(&script), &identity, at(1), at(2), timeout).await;
+        assert_eq!(cursor, Ok(at(2)));
     }
 }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use event_loop::{Reason, Session, reason_of};
+use event_loop::{CloseReason, Session, close_reason};
 use futures::Stream;
 pub use handshake::HELLO_TIMEOUT;
 use handshake::Login;
@@ -28,9 +28,9 @@ pub use outgoing::Frames;
 use outgoing::Outgoing;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
-use rebalance::{Balance, Recent};
+use rebalance::{LoadHistory, Rebalancer};
 use roost_base::admission::MessageCost;
-use roost_base::types::{CANARY, NodeId, UserId};
+use roost_base::types::{CANARY_PREFIX, NodeId, UserId};
 use roost_base::{config, metrics};
 use roost_cluster::listener::Connection;
 use roost_cluster::router;
@@ -84,7 +84,7 @@ pub struct Sessions {
     is_draining: AtomicBool,
     /// Wakes all sessions when the node stops, or the one that has waited for the longest time, which then sends its client to a
     /// node with fewer sessions.
-    leave: Notify,
+    redirect_signal: Notify,
     tasks: TaskTracker,
 }
 
@@ -144,29 +144,29 @@ impl SessionContext {
 
 /// Why a client is better served by another node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Elsewhere {
+enum RedirectReason {
     Stopping,
-    CutOff,
+    Partitioned,
     Full,
-    Uneven,
+    Imbalanced,
 }
 
-impl Elsewhere {
-    fn text(self) -> &'static str {
+impl RedirectReason {
+    fn message(self) -> &'static str {
         match self {
             Self::Stopping => "the node is stopping",
-            Self::CutOff => "this node has lost contact with the other nodes",
+            Self::Partitioned => "this node has lost contact with the other nodes",
             Self::Full => {
                 "the node has reached its maximum number of sessions, or your share of it"
             }
-            Self::Uneven => "other nodes have fewer sessions",
+            Self::Imbalanced => "other nodes have fewer sessions",
         }
     }
 }
 
 /// Why no further frame of a client can be read.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Broken {
+pub enum FrameReadError {
     /// The connection broke.
     Connection,
     /// The client sent something that cannot be decoded. The error is sent to the client: without it, the client would connect
@@ -188,34 +188,34 @@ impl Sessions {
             limiter,
             open: Arc::default(),
             is_draining: AtomicBool::new(false),
-            leave: Notify::new(),
+            redirect_signal: Notify::new(),
             tasks: TaskTracker::new(),
         })
     }
 
     /// Changes the rates of all users.
     pub fn set_rates(&self, settings: &config::Session) {
-        self.limiter.rates.set(settings);
+        self.limiter.rates.reconfigure(settings);
     }
 
     /// Tells the other nodes how many sessions there are, and sends some clients to them if there are too many. Never returns.
-    pub async fn even_out(self: Arc<Self>) {
+    pub async fn run_rebalancer(self: Arc<Self>) {
         /// The rates of [`rebalance`] are for a second.
         const TICK: Duration = Duration::from_secs(1);
-        let (mut recent, mut balance) = (Recent::default(), Balance::default());
+        let (mut recent, mut balance) = (LoadHistory::default(), Rebalancer::default());
         loop {
             tokio::time::sleep(TICK).await;
-            let own = self.open.lock().load;
-            self.router.context.health.has_sessions(own);
+            let local_load = self.open.lock().load;
+            self.router.context.health.set_sessions(local_load);
             let others: Vec<u64> = self
                 .router
                 .replicas
-                .vitals
+                .peer_health
                 .sessions()
                 .into_values()
                 .collect();
-            for _ in 0..balance.next(recent.note(own), &others) {
-                self.leave.notify_one();
+            for _ in 0..balance.tick(recent.record(local_load), &others) {
+                self.redirect_signal.notify_one();
             }
         }
     }
@@ -224,7 +224,7 @@ impl Sessions {
     /// when the node drains. `connection` is told when the client has logged in.
     pub fn spawn<S>(self: &Arc<Self>, mut incoming: S, connection: Connection) -> Frames
     where
-        S: Stream<Item = Result<ClientFrame, Broken>> + Send + Unpin + 'static,
+        S: Stream<Item = Result<ClientFrame, FrameReadError>> + Send + Unpin + 'static,
     {
         let (outgoing, frames) = outgoing::channel(OUTGOING_FRAMES_MAX);
         let sessions = Arc::clone(self);
@@ -236,56 +236,61 @@ impl Sessions {
     }
 
     /// Counts a signal that a device sends without its session in the rate of its user. False if it is over the rate.
-    pub fn may_signal(&self, by: &Identity, bytes: usize) -> bool {
+    pub fn admit_ephemeral_event(&self, identity: &Identity, bytes: usize) -> bool {
         let (rates, fans_out) = (&self.limiter.rates, false);
-        let rate = rates.of(&by.user, by.device);
+        let rate = rates.for_device(&identity.user, identity.device);
         rate.is_none_or(|rate| {
             rates
-                .take(&rate, MessageCost { bytes, fans_out }, false)
+                .try_charge(&rate, MessageCost { bytes, fans_out }, false)
                 .is_ok()
         })
     }
 
     /// Sends every client to another node, and waits until the sessions have ended, at most `within`.
-    pub async fn drain(&self, within: Duration) {
+    pub async fn drain(&self, timeout: Duration) {
         self.is_draining.store(true, Ordering::SeqCst);
-        self.leave.notify_waiters();
+        self.redirect_signal.notify_waiters();
         self.tasks.close();
         // The remaining sessions are cut when the listener closes. No message is lost by that.
-        drop(tokio::time::timeout(within, self.tasks.wait()).await);
+        drop(tokio::time::timeout(timeout, self.tasks.wait()).await);
     }
 
-    async fn run<S>(&self, incoming: &mut S, outgoing: &Outgoing, connection: Connection) -> Reason
+    async fn run<S>(
+        &self,
+        incoming: &mut S,
+        outgoing: &Outgoing,
+        connection: Connection,
+    ) -> CloseReason
     where
-        S: Stream<Item = Result<ClientFrame, Broken>> + Unpin,
+        S: Stream<Item = Result<ClientFrame, FrameReadError>> + Unpin,
     {
-        let may_move = AtomicBool::new(false);
-        let is_page = connection.is_page;
-        let why = {
-            let session = self.serve(incoming, outgoing, connection, &may_move);
+        let can_rebalance = AtomicBool::new(false);
+        let is_browser = connection.is_browser;
+        let redirect_reason = {
+            let session = self.serve(incoming, outgoing, connection, &can_rebalance);
             tokio::select! {
                 reason = session => return reason,
-                why = self.elsewhere(&may_move) => why,
+                redirect_reason = self.wait_for_redirect(&can_rebalance) => redirect_reason,
             }
         };
-        self.go_elsewhere(outgoing, why, is_page)
+        self.redirect(outgoing, redirect_reason, is_browser)
     }
 
     /// Returns when other nodes can serve a client better than this one, with the reason.
-    async fn elsewhere(&self, may_move: &AtomicBool) -> Elsewhere {
-        let mut cut_off = self.router.cut_off();
+    async fn wait_for_redirect(&self, can_rebalance: &AtomicBool) -> RedirectReason {
+        let mut partitioned = self.router.watch_partitioned();
         loop {
             // Made before the check, so that it hears of a stop that comes after the check.
-            let told = self.leave.notified();
+            let notified = self.redirect_signal.notified();
             if self.is_draining.load(Ordering::SeqCst) {
-                return Elsewhere::Stopping;
+                return RedirectReason::Stopping;
             }
             tokio::select! {
-                () = told => {}
-                Ok(_) = cut_off.wait_for(|cut_off| *cut_off) => return Elsewhere::CutOff,
+                () = notified => {}
+                Ok(_) = partitioned.wait_for(|partitioned| *partitioned) => return RedirectReason::Partitioned,
             }
-            if may_move.load(Ordering::Relaxed) && !self.is_draining.load(Ordering::SeqCst) {
-                return Elsewhere::Uneven;
+            if can_rebalance.load(Ordering::Relaxed) && !self.is_draining.load(Ordering::SeqCst) {
+                return RedirectReason::Imbalanced;
             }
         }
     }
@@ -295,12 +300,12 @@ impl Sessions {
         incoming: &mut S,
         outgoing: &Outgoing,
         connection: Connection,
-        may_move: &AtomicBool,
-    ) -> Reason
+        can_rebalance: &AtomicBool,
+    ) -> CloseReason
     where
-        S: Stream<Item = Result<ClientFrame, Broken>> + Unpin,
+        S: Stream<Item = Result<ClientFrame, FrameReadError>> + Unpin,
     {
-        let is_page = connection.is_page;
+        let is_browser = connection.is_browser;
         // Boxed, so that a running session does not keep the memory that opening it needed.
         let opening = Box::pin(handshake::open(
             &self.accounts,
@@ -309,24 +314,24 @@ impl Sessions {
             connection.clone(),
         ));
         let mut session = match opening.await {
-            Ok(Some(mut opened)) => {
-                let (sessions_max, user) = (self.settings.sessions_max, &opened.identity.user);
-                let Some(slot) = Slot::take(&self.open, sessions_max, user) else {
-                    return self.go_elsewhere(outgoing, Elsewhere::Full, is_page);
+            Ok(Some(mut login)) => {
+                let (sessions_max, user) = (self.settings.sessions_max, &login.identity.user);
+                let Some(slot) = Slot::try_acquire(&self.open, sessions_max, user) else {
+                    return self.redirect(outgoing, RedirectReason::Full, is_browser);
                 };
                 // The canary tests this node.
-                may_move.store(!user.as_str().starts_with(CANARY), Ordering::Relaxed);
+                can_rebalance.store(!user.as_str().starts_with(CANARY_PREFIX), Ordering::Relaxed);
                 let is_webhook = connection.address.is_none() && UserId::is_service(user.as_str());
-                if let Some(start) = opened.purpose.attach.as_mut().filter(|_| !is_webhook) {
+                if let Some(start) = login.purpose.attach.as_mut().filter(|_| !is_webhook) {
                     let share = WINDOW_BYTES_MAX.unbounded_shr(slot.rank as u32);
                     start.window_bytes = start.window_bytes.min(share.max(WINDOW_BYTES_MIN));
                 }
                 outgoing.hold(slot, connection.pin_session());
-                self.begin(opened, outgoing)
+                self.start_session(login, outgoing)
             }
             Ok(None) => return "closed",
             Err(error) => {
-                let reason = reason_of(error.code());
+                let reason = close_reason(error.code());
                 outgoing.send(Out::Goodbye(Goodbye {
                     error: Some(error),
                     ..Goodbye::default()
@@ -337,28 +342,33 @@ impl Sessions {
         session.run(incoming).await
     }
 
-    fn begin<'a>(&self, opened: Login, outgoing: &'a Outgoing) -> Session<'a> {
-        outgoing.send(Out::Welcome(opened.welcome));
+    fn start_session<'a>(&self, login: Login, outgoing: &'a Outgoing) -> Session<'a> {
+        outgoing.send(Out::Welcome(login.welcome));
         let context = Arc::new(SessionContext {
             router: Arc::clone(&self.router),
             settings: Arc::clone(&self.settings),
             limiter: Arc::clone(&self.limiter),
-            identity: opened.identity,
-            has_other_devices: AtomicBool::new(opened.has_other_devices),
-            is_restricted: AtomicBool::new(opened.is_restricted),
+            identity: login.identity,
+            has_other_devices: AtomicBool::new(login.has_other_devices),
+            is_restricted: AtomicBool::new(login.is_restricted),
             tasks: self.tasks.clone(),
         });
-        Session::new(context, opened.purpose, outgoing)
+        Session::new(context, login.purpose, outgoing)
     }
 
-    fn go_elsewhere(&self, outgoing: &Outgoing, why: Elsewhere, is_page: bool) -> Reason {
+    fn redirect(
+        &self,
+        outgoing: &Outgoing,
+        redirect_reason: RedirectReason,
+        is_browser: bool,
+    ) -> CloseReason {
         /// Clients of a stopping node connect again at random times within this period.
         const JITTER_MS: u64 = 1_000;
         let placement = self.router.placement();
         let others = placement.nodes().iter();
-        let others = others.filter(|(id, _)| **id != self.router.context.me);
+        let others = others.filter(|(id, _)| **id != self.router.context.node_id);
         let address = |node: &NodeRecord| {
-            if is_page {
+            if is_browser {
                 node.web_url.clone()
             } else {
                 node.client_address.clone()
@@ -368,13 +378,17 @@ impl Sessions {
             others.map(|(id, node)| (id, address(node))).collect();
         // Clients try the first one first. If all did so with the same one, it would get the sessions of the whole node.
         others.shuffle(&mut rand::rng());
-        if why == Elsewhere::Uneven {
-            let sessions = self.router.replicas.vitals.sessions();
+        if redirect_reason == RedirectReason::Imbalanced {
+            let sessions = self.router.replicas.peer_health.sessions();
             others.sort_by_key(|(id, _)| sessions.get(id).copied().unwrap_or(u64::MAX));
         }
         let servers = others.into_iter().map(|(_, address)| address);
         outgoing.send(Out::Goodbye(Goodbye {
-            error: Some(client_errors::retryable(Code::Redirect, why.text(), 0)),
+            error: Some(client_errors::retryable(
+                Code::Redirect,
+                redirect_reason.message(),
+                0,
+            )),
             servers: servers.filter(|address| !address.is_empty()).collect(),
             after_ms: rand::random_range(0..JITTER_MS),
         }));

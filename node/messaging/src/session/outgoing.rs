@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use futures::channel::mpsc;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use roost_base::metrics;
-use roost_cluster::listener::Pinned;
+use roost_cluster::listener::PinGuard;
 use roost_proto::v1::ServerFrame;
 use roost_proto::v1::server_frame::Frame;
 use tokio::sync::Notify;
@@ -17,16 +17,16 @@ use tokio::sync::Notify;
 use super::slots::Slot;
 
 /// Creates the queue and returns its two ends, for the session and for the edge. It holds at most `max` frames.
-pub(super) fn channel(max: usize) -> (Outgoing, Frames) {
+pub(super) fn channel(capacity: usize) -> (Outgoing, Frames) {
     // Bounded by `max`, which `Outgoing`, the only sender, checks. A bounded channel would hold memory for frames that
     // are never sent, and most sessions are idle.
     let (sender, receiver) = mpsc::unbounded();
     let shared = Arc::new(Shared::default());
     let outgoing = Outgoing {
         frames: sender,
-        max,
+        capacity,
         shared: Arc::clone(&shared),
-        over: AtomicBool::new(false),
+        failed: AtomicBool::new(false),
     };
     let frames = Frames {
         frames: receiver,
@@ -40,18 +40,18 @@ pub(super) fn channel(max: usize) -> (Outgoing, Frames) {
 #[derive(Debug, Default)]
 struct Shared {
     /// Notified when the edge has taken a frame.
-    taken: Notify,
+    dequeued: Notify,
     /// Released with the last end, because frames that a client never reads outlive its session.
-    held: OnceLock<(Slot, Pinned)>,
+    guards: OnceLock<(Slot, PinGuard)>,
 }
 
 /// The session's end of the queue.
 pub(super) struct Outgoing {
     /// This is the only sender, so no other task can fill the room that it sees.
     frames: mpsc::UnboundedSender<ServerFrame>,
-    max: usize,
+    capacity: usize,
     shared: Arc<Shared>,
-    over: AtomicBool,
+    failed: AtomicBool,
 }
 
 /// The edge's end of the queue, read at the client's own pace.
@@ -65,44 +65,44 @@ pub struct Frames {
 
 impl Outgoing {
     /// Holds the session's slot and connection for as long as the queue exists.
-    pub(super) fn hold(&self, slot: Slot, connection: Pinned) {
-        self.shared.held.get_or_init(|| (slot, connection));
+    pub(super) fn hold(&self, slot: Slot, connection: PinGuard) {
+        self.shared.guards.get_or_init(|| (slot, connection));
     }
 
     /// Queues a frame. If there is no room, or the client has gone, the session is over.
     pub(super) fn send(&self, frame: Frame) {
-        if !self.queue(frame) {
-            self.over.store(true, Ordering::Relaxed);
+        if !self.try_enqueue(frame) {
+            self.failed.store(true, Ordering::Relaxed);
         }
     }
 
     /// Queues a goodbye if there is room. A client that does not read does not get one.
     pub(super) fn send_last(&self, frame: Frame) {
-        self.queue(frame);
+        self.try_enqueue(frame);
     }
 
     /// Whether a frame could not be queued.
-    pub(super) fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+    pub(super) fn has_failed(&self) -> bool {
+        self.failed.load(Ordering::Relaxed)
     }
 
     /// Whether a push may be queued. Pushes use half of the queue, the other half is for answers. Also true after the client has
     /// gone.
-    pub(super) fn has_room(&self) -> bool {
-        self.frames.len() < self.max.div_ceil(2) || self.frames.is_closed()
+    pub(super) fn has_capacity(&self) -> bool {
+        self.frames.len() < self.capacity.div_ceil(2) || self.frames.is_closed()
     }
 
     /// Waits until a push may be queued.
-    pub(super) async fn room(&self) {
-        while !self.has_room() {
+    pub(super) async fn wait_for_capacity(&self) {
+        while !self.has_capacity() {
             // If a frame is taken between the check and this wait, `Notify` stores the notification.
-            self.shared.taken.notified().await;
+            self.shared.dequeued.notified().await;
         }
     }
 
-    fn queue(&self, frame: Frame) -> bool {
+    fn try_enqueue(&self, frame: Frame) -> bool {
         let frame = ServerFrame { frame: Some(frame) };
-        let queued = self.frames.len() < self.max && self.frames.unbounded_send(frame).is_ok();
+        let queued = self.frames.len() < self.capacity && self.frames.unbounded_send(frame).is_ok();
         if queued {
             metrics::OUTGOING_FRAMES.handle().increment(1.0);
         }
@@ -125,7 +125,7 @@ impl Stream for Frames {
         self.has_yielded &= frame.is_ready();
         if let Poll::Ready(Some(_)) = &frame {
             metrics::OUTGOING_FRAMES.handle().decrement(1.0);
-            self.shared.taken.notify_one();
+            self.shared.dequeued.notify_one();
         }
         frame
     }
@@ -137,7 +137,7 @@ impl Drop for Frames {
         while let Some(Some(_)) = self.frames.next().now_or_never() {
             metrics::OUTGOING_FRAMES.handle().decrement(1.0);
         }
-        self.shared.taken.notify_one();
+        self.shared.dequeued.notify_one();
     }
 }
 
@@ -152,41 +152,41 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pushes_wait_for_room_and_answers_have_the_other_half() {
+    async fn pushes_use_half_of_queue_and_responses_the_rest() {
         let (outgoing, mut frames) = channel(4);
         outgoing.send(pong(1));
-        assert_eq!(outgoing.room().now_or_never(), Some(()));
+        assert_eq!(outgoing.wait_for_capacity().now_or_never(), Some(()));
         outgoing.send(pong(2));
-        let mut room = Box::pin(outgoing.room());
-        assert_eq!(room.as_mut().now_or_never(), None);
+        let mut capacity = Box::pin(outgoing.wait_for_capacity());
+        assert_eq!(capacity.as_mut().now_or_never(), None);
         outgoing.send(pong(3));
         outgoing.send(pong(4));
-        assert!(!outgoing.is_over());
+        assert!(!outgoing.has_failed());
         for _ in 0..2 {
             frames.next().await;
-            assert_eq!(room.as_mut().now_or_never(), None);
+            assert_eq!(capacity.as_mut().now_or_never(), None);
         }
         frames.next().await;
-        room.await;
+        capacity.await;
     }
 
     #[tokio::test]
-    async fn an_answer_without_room_ends_the_session() {
+    async fn response_on_full_queue_ends_session() {
         let (outgoing, _frames) = channel(1);
         outgoing.send(pong(1));
         outgoing.send(pong(2));
-        assert!(outgoing.is_over());
+        assert!(outgoing.has_failed());
     }
 
     #[tokio::test]
-    async fn waiting_for_room_ends_when_the_client_has_gone() {
+    async fn capacity_wait_ends_when_client_disconnects() {
         let (outgoing, frames) = channel(2);
         outgoing.send(pong(1));
         outgoing.send(pong(2));
-        let room = outgoing.room();
-        tokio::pin!(room);
-        assert_eq!(room.as_mut().now_or_never(), None);
+        let capacity = outgoing.wait_for_capacity();
+        tokio::pin!(capacity);
+        assert_eq!(capacity.as_mut().now_or_never(), None);
         drop(frames);
-        room.await;
+        capacity.await;
     }
 }

@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_base::failure_detector::NO_LEADER_MAX;
 use roost_base::{failpoints, metrics};
 use roost_cluster::replica::body_bytes;
 use roost_cluster::router;
-use roost_cluster::router::{Allowance, PushStream, client_errors};
+use roost_cluster::router::{Credits, PushStream, client_errors};
 use roost_proto::peer::{AttachRequest, AttachResponse, EphemeralRequest, Push, push};
 use roost_proto::v1::server_frame::Frame;
 use roost_proto::v1::{AckResponse, Code, Cursor, Entries, Epoch, Error, Watching};
@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{HELLO_TIMEOUT, SessionContext};
 
 /// Delay before the session tries to attach again after a failure.
-const RETRY: Duration = Duration::from_millis(200);
+const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum number of receipts, signals, and pushes that only name expired entries, on their way to a session. Their room is granted
 /// again when they are passed on, so they come as fast as the client reads.
@@ -30,18 +30,18 @@ const WINDOW_NOTICES: u32 = 1024;
 
 /// A page that holds entries and acknowledges none for this long loses its session, with `SLOW_CONSUMER`. A frozen tab answers pings and
 /// takes nothing, and only a device without a session is woken through its push service.
-const PAGE_ACKS_WITHIN: Duration = Duration::from_secs(30);
+const BROWSER_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a session does besides sending.
-pub(super) struct Purpose {
+pub(super) struct SessionMode {
     /// Receive the device's queue.
-    pub(super) attach: Option<Start>,
+    pub(super) attach: Option<ReceiveOptions>,
     /// Report receipts as they come.
     pub(super) watch: bool,
 }
 
 /// Where receiving starts, and how much may be unacknowledged.
-pub(super) struct Start {
+pub(super) struct ReceiveOptions {
     pub(super) cursor: Cursor,
     pub(super) window_entries: u32,
     pub(super) window_bytes: u64,
@@ -51,72 +51,72 @@ pub(super) struct Start {
     /// Attach only after the client has sent a frame. Before that, the client may have disconnected and connected elsewhere.
     pub(super) on_first_frame: bool,
     /// The client is a page in a browser, and must acknowledge within [`PAGE_ACKS_WITHIN`].
-    pub(super) is_page: bool,
+    pub(super) is_browser: bool,
 }
 
 /// What the session does next with its client.
-pub(super) enum Event {
+pub(super) enum ReceiveEvent {
     Frame(Frame),
-    Signal(EphemeralRequest),
-    Over(Error),
+    Ephemeral(EphemeralRequest),
+    Closed(Error),
 }
 
-pub(super) struct Receive {
+pub(super) struct ReceiveState {
     context: Arc<SessionContext>,
     window: Option<Window>,
     watch: bool,
-    source: Source,
+    state: AttachState,
     /// Receipts up to this revision were handed to the client; the next attachment continues after it.
     receipts_after: Option<u64>,
     /// Room that became free since the session attached, and that the leader does not know of yet.
-    ungranted: Allowance,
+    ungranted: Credits,
 }
 
-enum Source {
+enum AttachState {
     /// The session waits for the client's first frame before it attaches.
-    Off,
+    Deferred,
     Attaching(BoxFuture<'static, Result<(PushStream, AttachResponse), router::Error>>),
     Attached(PushStream),
 }
 
 /// Entries that were handed to the client and are not acknowledged.
 struct Window {
-    start: Start,
-    handed_seq: u64,
+    options: ReceiveOptions,
+    sent_seq: u64,
     unacknowledged: VecDeque<(u64, u64)>,
     bytes: u64,
     /// When the client has last acknowledged an entry, or was handed the first one after it had acknowledged all.
-    waits_since: Instant,
+    last_progress: Instant,
 }
 
-impl Receive {
-    pub(super) fn new(context: Arc<SessionContext>, purpose: Purpose) -> Self {
+impl ReceiveState {
+    pub(super) fn new(context: Arc<SessionContext>, mode: SessionMode) -> Self {
         let mut receive = Self {
             context,
-            window: purpose.attach.map(Window::new),
-            watch: purpose.watch,
-            source: Source::Off,
+            window: mode.attach.map(Window::new),
+            watch: mode.watch,
+            state: AttachState::Deferred,
             receipts_after: None,
-            ungranted: Allowance::default(),
+            ungranted: Credits::default(),
         };
-        let waits = |window: &Window| window.start.on_first_frame;
-        if !receive.window.as_ref().is_some_and(waits) {
+        let is_deferred = |window: &Window| window.options.on_first_frame;
+        if !receive.window.as_ref().is_some_and(is_deferred) {
             receive.attach(Duration::ZERO);
         }
         receive
     }
 
     /// The client has sent a frame, which shows that it has received the welcome.
-    pub(super) fn client_is_here(&mut self) {
+    pub(super) fn on_client_frame(&mut self) {
         if let Some(window) = &mut self.window
-            && std::mem::take(&mut window.start.on_first_frame)
+            && std::mem::take(&mut window.options.on_first_frame)
         {
             self.attach(Duration::ZERO);
         }
     }
 
     /// Whether entries or receipts can be pushed, not only the end of the session.
-    pub(super) fn is_pushed_to(&self) -> bool {
+    pub(super) fn receives_pushes(&self) -> bool {
         self.window.is_some() || self.watch
     }
 
@@ -132,7 +132,7 @@ impl Receive {
     pub(super) fn on_ack(&mut self, cursor: Option<Cursor>) -> Result<(Cursor, bool), AckResponse> {
         let reject = |message: &str| AckResponse {
             cursor,
-            error: Some(client_errors::last(Code::BadCursor, message)),
+            error: Some(client_errors::permanent(Code::BadCursor, message)),
         };
         let Some(acked) = cursor else {
             return Err(reject("an Ack needs a cursor"));
@@ -140,8 +140,8 @@ impl Receive {
         let Some(window) = &mut self.window else {
             return Err(reject("this session does not receive a queue"));
         };
-        let beyond = acked.seq > window.handed_seq && !failpoints::on(Break::CursorUnchecked);
-        if acked.incarnation != window.start.cursor.incarnation || beyond {
+        let beyond = acked.seq > window.sent_seq && !failpoints::on(Failpoint::CursorUnchecked);
+        if acked.incarnation != window.options.cursor.incarnation || beyond {
             return Err(reject(
                 "the cursor is of another incarnation, or beyond the last entry sent in this session",
             ));
@@ -149,47 +149,55 @@ impl Receive {
         let (entries, bytes) = window.free_up_to(acked.seq);
         self.ungranted.entries += entries;
         self.ungranted.bytes += bytes;
-        let is_amid_much =
-            window.is_worth_a_grant(&self.ungranted) || window.is_worth_a_grant(&window.held());
+        let has_backlog =
+            window.should_grant(&self.ungranted) || window.should_grant(&window.outstanding());
         self.grant();
-        Ok((acked, is_amid_much))
+        Ok((acked, has_backlog))
     }
 
     /// Tells the leader of freed room, once it is enough. While the session attaches, the room is kept for later: the attach
     /// request on its way names less room, and a full window would otherwise stay closed.
     fn grant(&mut self) {
-        let (window, room) = (self.window.as_ref(), &self.ungranted);
-        let is_worth_it = room.notices >= WINDOW_NOTICES / 4
-            || window.is_some_and(|window| window.is_worth_a_grant(room));
-        if is_worth_it && let Source::Attached(attached) = &self.source {
+        let (window, credits) = (self.window.as_ref(), &self.ungranted);
+        let should_grant = credits.notices >= WINDOW_NOTICES / 4
+            || window.is_some_and(|window| window.should_grant(credits));
+        if should_grant && let AttachState::Attached(attached) = &self.state {
             attached.grant(std::mem::take(&mut self.ungranted));
         }
     }
 
     /// The next frame for the client, or the end of the session.
-    pub(super) async fn next(&mut self) -> Event {
+    pub(super) async fn next(&mut self) -> ReceiveEvent {
         loop {
-            match &mut self.source {
+            match &mut self.state {
                 // A client that has sent nothing since `Hello` is gone. The leader does not know this session, and could not end it.
-                Source::Off => {
+                AttachState::Deferred => {
                     Box::pin(tokio::time::sleep(HELLO_TIMEOUT)).await;
-                    let why = "no frame was received after Hello";
-                    return Event::Over(client_errors::retryable(Code::Unavailable, why, 0));
+                    let reason = "no frame was received after Hello";
+                    return ReceiveEvent::Closed(client_errors::retryable(
+                        Code::Unavailable,
+                        reason,
+                        0,
+                    ));
                 }
-                Source::Attaching(attaching) => {
+                AttachState::Attaching(attaching) => {
                     let response = attaching.await;
                     if let Some(received) = self.on_attached(response) {
                         return received;
                     }
                 }
-                Source::Attached(attached) => {
-                    let push = match self.window.as_ref().and_then(Window::ack_due) {
-                        Some(due) => Box::pin(timeout_at(due, attached.next())).await,
+                AttachState::Attached(attached) => {
+                    let push = match self.window.as_ref().and_then(Window::ack_deadline) {
+                        Some(deadline) => Box::pin(timeout_at(deadline, attached.next())).await,
                         None => Ok(attached.next().await),
                     };
                     let Ok(push) = push else {
-                        let why = "the page has acknowledged no entry for 30 s";
-                        return Event::Over(client_errors::retryable(Code::SlowConsumer, why, 0));
+                        let reason = "the page has acknowledged no entry for 30 s";
+                        return ReceiveEvent::Closed(client_errors::retryable(
+                            Code::SlowConsumer,
+                            reason,
+                            0,
+                        ));
                     };
                     if let Some(received) = self.on_push(push) {
                         return received;
@@ -202,69 +210,69 @@ impl Receive {
     fn on_attached(
         &mut self,
         reply: Result<(PushStream, AttachResponse), router::Error>,
-    ) -> Option<Event> {
+    ) -> Option<ReceiveEvent> {
         let (attached, response) = match reply {
             Ok(reply) => reply,
             Err(router::Error::Unavailable { .. }) => {
-                let why = "this node finds no leader of the account's shard";
-                return Some(Event::Over(client_errors::retryable(
+                let reason = "this node finds no leader of the account's shard";
+                return Some(ReceiveEvent::Closed(client_errors::retryable(
                     Code::Redirect,
-                    why,
+                    reason,
                     0,
                 )));
             }
             Err(error) => {
                 tracing::debug!(%error, "attaching failed; the session tries again");
-                self.attach(RETRY);
+                self.attach(ATTACH_RETRY_DELAY);
                 return None;
             }
         };
         match response.error {
             // The user has too many sessions. A session that only sends ends; one that receives tries again.
-            Some(error) if error.code() == Code::Overloaded && !self.is_pushed_to() => {
-                Some(Event::Over(error))
+            Some(error) if error.code() == Code::Overloaded && !self.receives_pushes() => {
+                Some(ReceiveEvent::Closed(error))
             }
             Some(error) if error.retryable => {
-                self.attach(RETRY);
+                self.attach(ATTACH_RETRY_DELAY);
                 None
             }
-            Some(error) => Some(Event::Over(error)),
+            Some(error) => Some(ReceiveEvent::Closed(error)),
             None => {
-                let others = &self.context.has_other_devices;
-                others.store(response.has_other_devices, Ordering::Relaxed);
+                let has_other_devices = &self.context.has_other_devices;
+                has_other_devices.store(response.has_other_devices, Ordering::Relaxed);
                 let is_restricted = &self.context.is_restricted;
                 is_restricted.store(response.is_restricted, Ordering::Relaxed);
-                self.source = Source::Attached(attached);
+                self.state = AttachState::Attached(attached);
                 self.grant();
                 // A renewed attachment continues behind the last revision. The client is told of any receipts that it missed, so
                 // `Watching` is sent only once.
                 let first = self.receipts_after.is_none();
                 self.receipts_after.get_or_insert(response.receipts_after);
-                (first && self.watch).then(|| Event::Frame(Frame::Watching(Watching {})))
+                (first && self.watch).then(|| ReceiveEvent::Frame(Frame::Watching(Watching {})))
             }
         }
     }
 
-    fn on_push(&mut self, push: Option<Push>) -> Option<Event> {
+    fn on_push(&mut self, push: Option<Push>) -> Option<ReceiveEvent> {
         match push.and_then(|push| push.push) {
             Some(push::Push::Entries(entries)) => {
-                self.window.as_mut()?.hand(&entries);
+                self.window.as_mut()?.record_sent(&entries);
                 self.free_notices(usize::from(entries.entries.is_empty()));
-                Some(Event::Frame(Frame::Entries(entries)))
+                Some(ReceiveEvent::Frame(Frame::Entries(entries)))
             }
             Some(push::Push::Receipts(receipts)) => {
                 let last = receipts.receipts.last();
                 let reached = last.map_or(receipts.missed_up_to, |receipt| receipt.revision);
                 self.receipts_after = self.receipts_after.max(Some(reached));
                 self.free_notices(receipts.receipts.len().max(1));
-                Some(Event::Frame(Frame::Receipts(receipts)))
+                Some(ReceiveEvent::Frame(Frame::Receipts(receipts)))
             }
-            Some(push::Push::Ephemeral(signal)) => {
+            Some(push::Push::Ephemeral(event)) => {
                 self.free_notices(1);
-                Some(Event::Signal(*signal))
+                Some(ReceiveEvent::Ephemeral(*event))
             }
             Some(push::Push::Ended(ended)) => match ended.error {
-                Some(error) => Some(Event::Over(error)),
+                Some(error) => Some(ReceiveEvent::Closed(error)),
                 None => {
                     self.attach(Duration::ZERO);
                     None
@@ -284,91 +292,100 @@ impl Receive {
     }
 
     /// Attaches after the last entry that was handed to the client, with the room that its window has left.
-    fn attach(&mut self, after: Duration) {
-        let (room_entries, room_bytes) = self.window.as_ref().map_or((0, 0), Window::room);
-        self.ungranted = Allowance::default();
+    fn attach(&mut self, delay: Duration) {
+        let (free_entries, free_bytes) = self.window.as_ref().map_or((0, 0), Window::free_capacity);
+        self.ungranted = Credits::default();
         let identity = &self.context.identity;
         let request = AttachRequest {
             shard: identity.shard.0,
             attachment: 0,
             user: identity.user.to_string(),
             device: identity.device,
-            cursor: self.window.as_ref().map(Window::handed),
-            receipts: self.is_pushed_to(),
-            window_entries: room_entries,
-            window_bytes: room_bytes,
-            epoch: self.window.as_ref().map(|window| window.start.epoch),
+            cursor: self.window.as_ref().map(Window::sent_cursor),
+            receipts: self.receives_pushes(),
+            window_entries: free_entries,
+            window_bytes: free_bytes,
+            epoch: self.window.as_ref().map(|window| window.options.epoch),
             receipts_after: self.receipts_after,
-            client: self.window.as_ref().map(|window| window.start.client),
+            client: self.window.as_ref().map(|window| window.options.client),
             window_notices: WINDOW_NOTICES,
         };
         let context = Arc::clone(&self.context);
-        self.source = Source::Attaching(Box::pin(async move {
-            tokio::time::sleep(after).await;
-            let within = context.timeout().min(NO_LEADER_MAX);
-            context.router.attach(request, within).await
+        self.state = AttachState::Attaching(Box::pin(async move {
+            tokio::time::sleep(delay).await;
+            let timeout = context.timeout().min(NO_LEADER_MAX);
+            context.router.attach(request, timeout).await
         }));
     }
 }
 
 impl Window {
-    fn new(start: Start) -> Self {
+    fn new(options: ReceiveOptions) -> Self {
         Self {
-            handed_seq: start.cursor.seq,
-            start,
+            sent_seq: options.cursor.seq,
+            options,
             unacknowledged: VecDeque::new(),
             bytes: 0,
-            waits_since: Instant::now(),
+            last_progress: Instant::now(),
         }
     }
 
     /// When a page must have acknowledged an entry. `None` if it holds none, and for other clients.
-    fn ack_due(&self) -> Option<Instant> {
-        let waits = self.start.is_page && !self.unacknowledged.is_empty();
-        waits.then(|| self.waits_since + PAGE_ACKS_WITHIN)
+    fn ack_deadline(&self) -> Option<Instant> {
+        let expects_ack = self.options.is_browser && !self.unacknowledged.is_empty();
+        expects_ack.then(|| self.last_progress + BROWSER_ACK_TIMEOUT)
     }
 
     /// Room is granted in quarters of the window, not entry by entry. The leader can use the other quarters meanwhile.
-    fn is_worth_a_grant(&self, room: &Allowance) -> bool {
-        let (entries, bytes) = (self.start.window_entries / 4, self.start.window_bytes / 4);
-        room.entries >= entries.max(1) || room.bytes >= bytes.max(1)
+    fn should_grant(&self, credits: &Credits) -> bool {
+        let (entries, bytes) = (
+            self.options.window_entries / 4,
+            self.options.window_bytes / 4,
+        );
+        credits.entries >= entries.max(1) || credits.bytes >= bytes.max(1)
     }
 
-    fn handed(&self) -> Cursor {
+    fn sent_cursor(&self) -> Cursor {
         Cursor {
-            incarnation: self.start.cursor.incarnation,
-            seq: self.handed_seq,
+            incarnation: self.options.cursor.incarnation,
+            seq: self.sent_seq,
         }
     }
 
     /// What the client has not acknowledged.
-    fn held(&self) -> Allowance {
-        Allowance {
+    fn outstanding(&self) -> Credits {
+        Credits {
             entries: u32::try_from(self.unacknowledged.len()).unwrap_or(u32::MAX),
             bytes: self.bytes,
             notices: 0,
         }
     }
 
-    fn room(&self) -> (u32, u64) {
-        let held = self.held();
-        let entries = self.start.window_entries.saturating_sub(held.entries);
-        (entries, self.start.window_bytes.saturating_sub(held.bytes))
+    fn free_capacity(&self) -> (u32, u64) {
+        let outstanding = self.outstanding();
+        let entries = self
+            .options
+            .window_entries
+            .saturating_sub(outstanding.entries);
+        (
+            entries,
+            self.options.window_bytes.saturating_sub(outstanding.bytes),
+        )
     }
 
-    fn hand(&mut self, entries: &Entries) {
+    fn record_sent(&mut self, entries: &Entries) {
         if self.unacknowledged.is_empty() {
-            self.waits_since = Instant::now();
+            self.last_progress = Instant::now();
         }
         for entry in &entries.entries {
             let bytes = body_bytes(entry) as u64;
             self.unacknowledged.push_back((entry.seq, bytes));
             self.bytes += bytes;
-            self.handed_seq = self.handed_seq.max(entry.seq);
+            self.sent_seq = self.sent_seq.max(entry.seq);
             metrics::WINDOW_BYTES.handle().increment(bytes as f64);
         }
         for skipped in &entries.skipped {
-            self.handed_seq = self.handed_seq.max(skipped.last);
+            self.sent_seq = self.sent_seq.max(skipped.last);
         }
         metrics::WINDOW_ENTRIES
             .handle()
@@ -386,7 +403,7 @@ impl Window {
         }
         self.bytes -= freed;
         if entries > 0 {
-            self.waits_since = Instant::now();
+            self.last_progress = Instant::now();
         }
         metrics::WINDOW_ENTRIES
             .handle()

@@ -2,7 +2,7 @@
 
 use futures::FutureExt as _;
 use roost_base::config::Config;
-use roost_cluster::testing::{Script, router};
+use roost_cluster::testing::{MockPeers, router};
 use roost_proto::peer::Ended;
 use roost_proto::v1::{Entry, Envelope, Receipt, Receipts};
 
@@ -17,22 +17,22 @@ fn cursor(seq: u64) -> Cursor {
 }
 
 /// A session with a window of three entries.
-fn receive(script: &Arc<Script>) -> Receive {
-    receive_when(script, false)
+fn receive(script: &Arc<MockPeers>) -> ReceiveState {
+    receive_with_deferral(script, false)
 }
 
-fn receive_when(script: &Arc<Script>, on_first_frame: bool) -> Receive {
-    receive_within(script, on_first_frame, 3, 100)
+fn receive_with_deferral(script: &Arc<MockPeers>, on_first_frame: bool) -> ReceiveState {
+    receive_with_window(script, on_first_frame, 3, 100)
 }
 
-fn receive_within(
-    script: &Arc<Script>,
+fn receive_with_window(
+    script: &Arc<MockPeers>,
     on_first_frame: bool,
     window_entries: u32,
     window_bytes: u64,
-) -> Receive {
-    let purpose = Purpose {
-        attach: Some(Start {
+) -> ReceiveState {
+    let mode = SessionMode {
+        attach: Some(ReceiveOptions {
             cursor: cursor(0),
             window_entries,
             window_bytes,
@@ -45,14 +45,11 @@ fn receive_within(
                 ..Epoch::default()
             },
             on_first_frame,
-            is_page: false,
+            is_browser: false,
         }),
         watch: false,
     };
-    Receive::new(
-        context(router(script), "bob", 1, Config::default()),
-        purpose,
-    )
+    ReceiveState::new(context(router(script), "bob", 1, Config::default()), mode)
 }
 
 fn entries(seqs: std::ops::RangeInclusive<u64>) -> Push {
@@ -73,8 +70,8 @@ fn entries(seqs: std::ops::RangeInclusive<u64>) -> Push {
     }
 }
 
-fn room(entries: u32, bytes: u64) -> Allowance {
-    Allowance {
+fn credits(entries: u32, bytes: u64) -> Credits {
+    Credits {
         entries,
         bytes,
         notices: 0,
@@ -96,31 +93,31 @@ fn receipts(revisions: std::ops::RangeInclusive<u32>) -> Push {
 }
 
 /// Runs the session until nothing more happens, so that it attaches.
-async fn settle(receive: &mut Receive) {
+async fn settle(receive: &mut ReceiveState) {
     let idle = tokio::time::timeout(Duration::from_secs(1), receive.next()).await;
     assert!(idle.is_err(), "nothing was pushed");
 }
 
-async fn attached(script: &Arc<Script>) -> Receive {
+async fn attached(script: &Arc<MockPeers>) -> ReceiveState {
     let mut receive = receive(script);
     settle(&mut receive).await;
-    let (request, pushes) = script.newest_attachment();
+    let (request, pushes) = script.last_attachment();
     assert_eq!((request.window_entries, request.window_bytes), (3, 100));
     pushes.unbounded_send(entries(1..=3)).unwrap();
     let received = receive.next().await;
-    assert!(matches!(received, Event::Frame(Frame::Entries(_))));
+    assert!(matches!(received, ReceiveEvent::Frame(Frame::Entries(_))));
     receive
 }
 
-fn attaching() -> Arc<Script> {
-    Arc::new(Script::new(|_, _| None).attaching())
+fn attachable_shard() -> Arc<MockPeers> {
+    Arc::new(MockPeers::new(|_, _| None).with_attachments())
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_ack_makes_room_and_only_for_what_was_handed_over() {
-    let script = attaching();
+async fn ack_frees_credits_only_for_sent_entries() {
+    let script = attachable_shard();
     let mut receive = attached(&script).await;
-    for wrong in [
+    for invalid in [
         None,
         Some(cursor(4)),
         Some(Cursor {
@@ -128,7 +125,7 @@ async fn an_ack_makes_room_and_only_for_what_was_handed_over() {
             seq: 1,
         }),
     ] {
-        let rejected = receive.on_ack(wrong).unwrap_err().error.unwrap();
+        let rejected = receive.on_ack(invalid).unwrap_err().error.unwrap();
         assert_eq!(
             (rejected.code(), rejected.retryable),
             (Code::BadCursor, false)
@@ -141,17 +138,17 @@ async fn an_ack_makes_room_and_only_for_what_was_handed_over() {
         Ok((cursor(1), false)),
         "again"
     );
-    assert_eq!(script.granted(), [room(2, 20), room(1, 10)]);
+    assert_eq!(script.granted(), [credits(2, 20), credits(1, 10)]);
 }
 
 /// Regression: a client with a long backlog acknowledged its first few entries and then waited for the answer. The
 /// acknowledgement was delayed to merge with others, so the client received at most one window per 150 ms.
 #[tokio::test(start_paused = true)]
-async fn little_is_much_while_much_is_in_the_clients_hands() {
-    let script = attaching();
-    let mut receive = receive_within(&script, false, 100, 10_000);
+async fn small_ack_reports_backlog_while_many_entries_are_outstanding() {
+    let script = attachable_shard();
+    let mut receive = receive_with_window(&script, false, 100, 10_000);
     settle(&mut receive).await;
-    let (_, pushes) = script.newest_attachment();
+    let (_, pushes) = script.last_attachment();
     pushes.unbounded_send(entries(1..=27)).unwrap();
     receive.next().await;
     assert_eq!(receive.on_ack(Some(cursor(1))), Ok((cursor(1), true)));
@@ -160,85 +157,85 @@ async fn little_is_much_while_much_is_in_the_clients_hands() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_is_granted_by_the_quarter() {
-    let script = attaching();
-    let mut receive = receive_within(&script, false, 12, 1000);
+async fn grants_credits_in_quarter_windows() {
+    let script = attachable_shard();
+    let mut receive = receive_with_window(&script, false, 12, 1000);
     settle(&mut receive).await;
-    let (_, pushes) = script.newest_attachment();
+    let (_, pushes) = script.last_attachment();
     pushes.unbounded_send(entries(1..=9)).unwrap();
     receive.next().await;
     for seq in 1..=9 {
         receive.on_ack(Some(cursor(seq))).unwrap();
     }
-    assert_eq!(script.granted(), [room(3, 30); 3]);
+    assert_eq!(script.granted(), [credits(3, 30); 3]);
 
-    let mut receive = receive_within(&script, false, 100, 80);
+    let mut receive = receive_with_window(&script, false, 100, 80);
     settle(&mut receive).await;
-    let (_, pushes) = script.newest_attachment();
+    let (_, pushes) = script.last_attachment();
     pushes.unbounded_send(entries(1..=3)).unwrap();
     receive.next().await;
     receive.on_ack(Some(cursor(1))).unwrap();
     receive.on_ack(Some(cursor(2))).unwrap();
     assert_eq!(
         script.granted().last(),
-        Some(&room(2, 20)),
+        Some(&credits(2, 20)),
         "bytes count too"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_link_is_attached_again_from_what_was_handed_over() {
-    let script = attaching();
+async fn reattaches_after_last_sent_entry() {
+    let script = attachable_shard();
     let mut receive = attached(&script).await;
     receive.on_ack(Some(cursor(1))).unwrap();
     script.drop_attachments();
     settle(&mut receive).await;
-    let (request, _) = script.newest_attachment();
+    let (request, _) = script.last_attachment();
     assert_eq!(request.cursor, Some(cursor(3)));
     assert_eq!((request.window_entries, request.window_bytes), (1, 80));
 }
 
 /// Regression: a client acknowledged its full window while the session attached again, and was never sent anything more.
 #[tokio::test(start_paused = true)]
-async fn room_made_while_attaching_is_granted_afterwards() {
-    let script = attaching();
+async fn credits_freed_while_attaching_are_granted_afterwards() {
+    let script = attachable_shard();
     let mut receive = attached(&script).await;
     script.drop_attachments();
     assert!(receive.next().now_or_never().is_none(), "it attaches again");
     receive.on_ack(Some(cursor(3))).unwrap();
     assert!(script.granted().is_empty(), "no leader to grant it to");
     settle(&mut receive).await;
-    let (request, _) = script.newest_attachment();
+    let (request, _) = script.last_attachment();
     assert_eq!(request.window_entries, 0);
-    assert_eq!(script.granted(), [room(3, 30)]);
+    assert_eq!(script.granted(), [credits(3, 30)]);
 }
 
 /// Regression: clients stayed unanswered at a node that was cut off, although the other nodes had a majority. Found by a
 /// partition after a rolling restart, when all senders were connected to that node.
 #[tokio::test(start_paused = true)]
-async fn where_no_leader_is_found_the_client_is_sent_elsewhere() {
-    let script = Arc::new(Script::new(|_, _| None));
+async fn redirects_client_when_no_leader_is_found() {
+    let script = Arc::new(MockPeers::new(|_, _| None));
     let mut receive = receive(&script);
     match receive.next().await {
-        Event::Over(error) => {
+        ReceiveEvent::Closed(error) => {
             assert_eq!((error.code(), error.retryable), (Code::Redirect, true));
         }
-        Event::Frame(frame) => panic!("unexpected {frame:?}"),
-        Event::Signal(signal) => panic!("unexpected {signal:?}"),
+        ReceiveEvent::Frame(frame) => panic!("unexpected {frame:?}"),
+        ReceiveEvent::Ephemeral(event) => panic!("unexpected {event:?}"),
     }
 }
 
 /// Regression: a client disconnected before its welcome came, and connected elsewhere. The old session then displaced the new
 /// one.
 #[tokio::test(start_paused = true)]
-async fn a_session_attaches_once_its_client_has_shown_that_it_is_there() {
-    let script = attaching();
-    let mut receive = receive_when(&script, true);
+async fn deferred_session_attaches_on_first_client_frame() {
+    let script = attachable_shard();
+    let mut receive = receive_with_deferral(&script, true);
     settle(&mut receive).await;
     assert!(script.attachments().is_empty(), "no frame has come");
-    receive.client_is_here();
+    receive.on_client_frame();
     settle(&mut receive).await;
-    receive.client_is_here();
+    receive.on_client_frame();
     settle(&mut receive).await;
     let attachments = script.attachments();
     assert_eq!(attachments.len(), 1, "once");
@@ -250,10 +247,10 @@ async fn a_session_attaches_once_its_client_has_shown_that_it_is_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn receipts_are_granted_as_they_are_handed_on_and_go_on_where_they_were() {
-    let script = attaching();
+async fn forwarded_receipts_free_credits_and_resume_after_reattach() {
+    let script = attachable_shard();
     let mut receive = attached(&script).await;
-    let (first, pushes) = script.newest_attachment();
+    let (first, pushes) = script.last_attachment();
     assert_eq!(
         (first.window_notices, first.receipts_after),
         (WINDOW_NOTICES, None)
@@ -264,34 +261,34 @@ async fn receipts_are_granted_as_they_are_handed_on_and_go_on_where_they_were() 
     receive.next().await;
     assert!(script.granted().is_empty(), "not one by one");
     receive.next().await;
-    let granted = Allowance {
+    let granted = Credits {
         notices: quarter,
-        ..Allowance::default()
+        ..Credits::default()
     };
     assert_eq!(script.granted(), [granted]);
     drop(pushes);
     script.drop_attachments();
     settle(&mut receive).await;
-    let (again, _) = script.newest_attachment();
-    assert_eq!(again.receipts_after, Some(quarter.into()));
+    let (renewed, _) = script.last_attachment();
+    assert_eq!(renewed.receipts_after, Some(quarter.into()));
 }
 
 /// Regression: a removed device could send for as long as it stayed connected, because only sessions that receive were told.
 #[tokio::test(start_paused = true)]
-async fn a_session_that_only_sends_hears_that_its_device_was_removed() {
-    let script = attaching();
-    let purpose = Purpose {
+async fn send_only_session_ends_when_device_is_removed() {
+    let script = attachable_shard();
+    let mode = SessionMode {
         attach: None,
         watch: false,
     };
     let context = context(router(&script), "bob", 1, Config::default());
-    let mut receive = Receive::new(context, purpose);
+    let mut receive = ReceiveState::new(context, mode);
     settle(&mut receive).await;
     script.drop_attachments();
     settle(&mut receive).await;
-    let (request, pushes) = script.newest_attachment();
+    let (request, pushes) = script.last_attachment();
     assert_eq!((request.cursor, request.receipts), (None, false));
-    let removed = client_errors::last(Code::Unauthenticated, "the device was removed");
+    let removed = client_errors::permanent(Code::Unauthenticated, "the device was removed");
     let ended = push::Push::Ended(Ended {
         error: Some(removed.clone()),
         ..Ended::default()
@@ -302,40 +299,44 @@ async fn a_session_that_only_sends_hears_that_its_device_was_removed() {
     };
     pushes.unbounded_send(push).unwrap();
     match receive.next().await {
-        Event::Over(error) => assert_eq!(error, removed),
-        Event::Frame(frame) => panic!("unexpected {frame:?}"),
-        Event::Signal(signal) => panic!("unexpected {signal:?}"),
+        ReceiveEvent::Closed(error) => assert_eq!(error, removed),
+        ReceiveEvent::Frame(frame) => panic!("unexpected {frame:?}"),
+        ReceiveEvent::Ephemeral(event) => panic!("unexpected {event:?}"),
     }
 }
 
 /// Goal: a frozen tab does not keep its session, while a slow page and other clients do.
 #[tokio::test(start_paused = true)]
-async fn a_page_that_acknowledges_nothing_loses_its_session() {
-    let script = attaching();
+async fn browser_session_closes_without_acks() {
+    let script = attachable_shard();
     let mut receive = attached(&script).await;
-    let end_within = async |receive: &mut Receive, seconds| match tokio::time::timeout(
+    let wait_for_close = async |receive: &mut ReceiveState, seconds| match tokio::time::timeout(
         Duration::from_secs(seconds),
         receive.next(),
     )
     .await
     {
-        Ok(Event::Over(error)) => Some((error.code(), error.retryable)),
+        Ok(ReceiveEvent::Closed(error)) => Some((error.code(), error.retryable)),
         Ok(_) => panic!("nothing was pushed"),
         Err(_) => None,
     };
-    assert_eq!(end_within(&mut receive, 100).await, None, "no page");
+    assert_eq!(wait_for_close(&mut receive, 100).await, None, "no page");
 
-    receive.window.as_mut().unwrap().start.is_page = true;
+    receive.window.as_mut().unwrap().options.is_browser = true;
     assert!(receive.on_ack(Some(cursor(1))).is_ok());
-    assert_eq!(end_within(&mut receive, 29).await, None);
+    assert_eq!(wait_for_close(&mut receive, 29).await, None);
     assert!(receive.on_ack(Some(cursor(3))).is_ok());
-    assert_eq!(end_within(&mut receive, 100).await, None, "it holds none");
+    assert_eq!(
+        wait_for_close(&mut receive, 100).await,
+        None,
+        "it holds none"
+    );
 
-    let (_, pushes) = script.newest_attachment();
+    let (_, pushes) = script.last_attachment();
     pushes.unbounded_send(entries(4..=4)).unwrap();
-    assert!(matches!(receive.next().await, Event::Frame(_)));
-    assert_eq!(end_within(&mut receive, 29).await, None);
+    assert!(matches!(receive.next().await, ReceiveEvent::Frame(_)));
+    assert_eq!(wait_for_close(&mut receive, 29).await, None);
     assert!(receive.on_ack(Some(cursor(3))).is_ok(), "a repetition");
-    let ended = end_within(&mut receive, 2).await;
+    let ended = wait_for_close(&mut receive, 2).await;
     assert_eq!(ended, Some((Code::SlowConsumer, true)));
 }

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message as _;
 use roost_base::metrics;
-use roost_base::types::{ShardId, UserId, check_message_id};
+use roost_base::types::{ShardId, UserId, validate_message_id};
 use roost_cluster::router::client_errors;
 use roost_proto::storage::{self, SendItem, outcome};
 use roost_proto::v1::{Code, Error, Kind, Reference, Send, SendResponse, Status};
@@ -29,56 +29,56 @@ const BATCH_ITEMS: usize = 128;
 /// Maximum size of one batch, unless a single message is larger.
 const BATCH_BYTES: usize = 512 * 1024;
 /// Interval between two checks for shards that do not answer.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const SHED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The messages of a session that are not yet answered.
 pub(super) struct Sends {
     context: Arc<SessionContext>,
     /// The conversations that have a batch on its way.
     conversations: BTreeMap<UserId, Conversation>,
-    on_their_way: FuturesUnordered<BoxFuture<'static, BatchAnswer>>,
+    batches: FuturesUnordered<BoxFuture<'static, BatchResult>>,
     in_flight: usize,
     /// `in_flight` for each shard that has any.
     shards: BTreeMap<ShardId, usize>,
     /// Timer of the check for shards that do not answer. It is created when more than half of `in_flight_max` is in flight for
     /// the first time, which most sessions never reach.
-    looks: Option<Box<Interval>>,
+    shed_timer: Option<Box<Interval>>,
 }
 
 struct Conversation {
     shard: ShardId,
     /// Messages that wait until the current batch is answered.
-    behind: VecDeque<QueuedSend>,
+    queued: VecDeque<QueuedSend>,
     /// Number of messages in `behind` and in the current batch.
     in_flight: usize,
     /// Cancelled when the session gives up the current batch, because the shard does not answer.
-    given_up: CancellationToken,
+    cancel: CancellationToken,
 }
 
 struct QueuedSend {
     item: SendItem,
-    since: Instant,
+    received_at: Instant,
 }
 
 /// What is kept of a message while its batch is on its way.
-struct OpenSend {
+struct InFlightSend {
     id: String,
-    since: Instant,
+    received_at: Instant,
 }
 
-struct BatchAnswer {
+struct BatchResult {
     to: UserId,
-    sent: Vec<OpenSend>,
-    answers: Result<Vec<SendResponse>, Error>,
+    sent: Vec<InFlightSend>,
+    responses: Result<Vec<SendResponse>, Error>,
 }
 
 impl Conversation {
     fn new(shard: ShardId) -> Self {
         Self {
             shard,
-            behind: VecDeque::new(),
+            queued: VecDeque::new(),
             in_flight: 0,
-            given_up: CancellationToken::new(),
+            cancel: CancellationToken::new(),
         }
     }
 }
@@ -88,33 +88,33 @@ impl Sends {
         Self {
             context,
             conversations: BTreeMap::new(),
-            on_their_way: FuturesUnordered::new(),
+            batches: FuturesUnordered::new(),
             in_flight: 0,
             shards: BTreeMap::new(),
-            looks: None,
+            shed_timer: None,
         }
     }
 
     /// Queues a message. Returns an answer only if it is rejected.
     pub(super) fn push(&mut self, send: Send) -> Option<SendResponse> {
-        let (to, shard) = match self.room().and_then(|()| self.address(&send)) {
-            Ok(address) => address,
+        let (to, shard) = match self.check_capacity().and_then(|()| self.admit(&send)) {
+            Ok(recipient) => recipient,
             Err(error) => return Some(reject(send.id, send.to, error)),
         };
-        let waiting = QueuedSend {
-            item: self.item(send),
-            since: Instant::now(),
+        let queued = QueuedSend {
+            item: self.to_item(send),
+            received_at: Instant::now(),
         };
         self.in_flight += 1;
         *self.shards.entry(shard).or_default() += 1;
         metrics::IN_FLIGHT_SENDS.handle().increment(1.0);
         let conversation = self.conversations.entry(to.clone());
         let conversation = conversation.or_insert_with(|| Conversation::new(shard));
-        let first = conversation.in_flight == 0;
+        let is_first = conversation.in_flight == 0;
         conversation.in_flight += 1;
-        conversation.behind.push_back(waiting);
-        if first {
-            self.start(&to);
+        conversation.queued.push_back(queued);
+        if is_first {
+            self.send_next_batch(&to);
         }
         None
     }
@@ -122,113 +122,114 @@ impl Sends {
     /// The next answers. Waits for ever while nothing is on its way.
     pub(super) async fn next(&mut self) -> Vec<SendResponse> {
         loop {
-            let may_crowd = self.in_flight > self.half();
-            if may_crowd && self.looks.is_none() {
-                let mut looks = tokio::time::interval(LOOK_EVERY);
-                looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-                self.looks = Some(Box::new(looks));
+            let may_shed = self.in_flight > self.shard_share();
+            if may_shed && self.shed_timer.is_none() {
+                let mut shed_timer = tokio::time::interval(SHED_CHECK_INTERVAL);
+                shed_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+                self.shed_timer = Some(Box::new(shed_timer));
             }
             tokio::select! {
                 biased;
-                Some(done) = self.on_their_way.next() => return self.finish(done),
-                () = look(&mut self.looks), if may_crowd => self.make_room(),
+                Some(result) = self.batches.next() => return self.finish_batch(result),
+                () = next_tick(&mut self.shed_timer), if may_shed => self.shed_unresponsive(),
                 else => std::future::pending().await,
             }
         }
     }
 
     /// Removes a finished batch and returns its answers.
-    fn finish(&mut self, done: BatchAnswer) -> Vec<SendResponse> {
-        let BatchAnswer {
+    fn finish_batch(&mut self, result: BatchResult) -> Vec<SendResponse> {
+        let BatchResult {
             to,
             mut sent,
-            answers: responses,
-        } = done;
+            responses,
+        } = result;
         let conversation = self.conversations.get_mut(&to);
         let conversation = conversation.expect("it is in the map until its batch ends");
         let responses = responses.unwrap_or_else(|error| {
             if error.retryable {
                 // The messages behind a failed batch are rejected with it: proposed alone, they would only get `POSITION_GAP`.
-                sent.extend(conversation.behind.drain(..).map(|waiting| OpenSend {
-                    id: waiting.item.id,
-                    since: waiting.since,
+                sent.extend(conversation.queued.drain(..).map(|queued| InFlightSend {
+                    id: queued.item.id,
+                    received_at: queued.received_at,
                 }));
             }
-            let reject = |sent: &OpenSend| reject(sent.id.clone(), to.to_string(), error.clone());
+            let reject =
+                |sent: &InFlightSend| reject(sent.id.clone(), to.to_string(), error.clone());
             sent.iter().map(reject).collect()
         });
         conversation.in_flight -= sent.len();
         self.in_flight -= sent.len();
-        if let Some(of_shard) = self.shards.get_mut(&conversation.shard) {
-            *of_shard -= sent.len();
-            if *of_shard == 0 {
+        if let Some(shard_in_flight) = self.shards.get_mut(&conversation.shard) {
+            *shard_in_flight -= sent.len();
+            if *shard_in_flight == 0 {
                 self.shards.remove(&conversation.shard);
             }
         }
         metrics::IN_FLIGHT_SENDS
             .handle()
             .decrement(sent.len() as f64);
-        self.start(&to);
+        self.send_next_batch(&to);
         for (response, sent) in responses.iter().zip(&sent) {
-            measure(response, sent.since);
+            record_metrics(response, sent.received_at);
         }
         responses
     }
 
     /// Gives up messages to shards that do not answer, as far as they exceed the common share of these shards. Whole
     /// conversations are given up, so that the other conversations keep what they have.
-    fn make_room(&mut self) {
+    fn shed_unresponsive(&mut self) {
         let mut held = 0;
-        for conversation in self.silent() {
+        for conversation in self.unresponsive() {
             held += conversation.in_flight;
-            if held > self.half() {
-                conversation.given_up.cancel();
+            if held > self.shard_share() {
+                conversation.cancel.cancel();
             }
         }
     }
 
     /// The conversations whose shards do not answer.
-    fn silent(&self) -> impl Iterator<Item = &Conversation> {
+    fn unresponsive(&self) -> impl Iterator<Item = &Conversation> {
         let conversations = self.conversations.values();
-        conversations.filter(|conversation| self.context.router.is_silent(conversation.shard))
+        conversations.filter(|conversation| self.context.router.is_unresponsive(conversation.shard))
     }
 
     /// How many messages one shard may have in flight, and also all shards together that do not answer.
-    fn half(&self) -> usize {
+    fn shard_share(&self) -> usize {
         (self.context.settings.in_flight_max as usize).div_ceil(2)
     }
 
-    fn is_full(&self, shard: ShardId) -> bool {
+    fn is_shard_full(&self, shard: ShardId) -> bool {
         let in_flight = self.shards.get(&shard).copied().unwrap_or(0);
-        in_flight >= self.half() && self.context.router.placement().shards > 1
+        in_flight >= self.shard_share() && self.context.router.placement().shards > 1
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.on_their_way.is_empty()
+        self.batches.is_empty()
     }
 
     /// Sends the next batch of a conversation, or removes the conversation if no message waits.
-    fn start(&mut self, to: &UserId) {
+    fn send_next_batch(&mut self, to: &UserId) {
         let Some(conversation) = self.conversations.get_mut(to) else {
             return;
         };
         let items_max = if UserId::is_group(to.as_str()) {
-            let waiting = conversation.behind.iter().take(BATCH_ITEMS);
-            let bodies = waiting.map(|waiting| waiting.item.body.len());
+            let queued = conversation.queued.iter().take(BATCH_ITEMS);
+            let bodies = queued.map(|queued| queued.item.body.len());
             self.context.limiter.rates.group_batch_max(bodies)
         } else {
             BATCH_ITEMS
         };
         let (mut items, mut sent, mut bytes) = (Vec::new(), Vec::new(), 0);
-        while let Some(next) = conversation.behind.front() {
+        while let Some(next) = conversation.queued.front() {
             bytes += next.item.encoded_len();
             if !items.is_empty() && (items.len() == items_max || bytes > BATCH_BYTES) {
                 break;
             }
-            let next = conversation.behind.pop_front().expect("it is not empty");
-            sent.push(OpenSend {
+            let next = conversation.queued.pop_front().expect("it is not empty");
+            sent.push(InFlightSend {
                 id: next.item.id.clone(),
-                since: next.since,
+                received_at: next.received_at,
             });
             items.push(next.item);
         }
@@ -245,26 +246,26 @@ impl Sends {
             is_restricted: false,
         };
         let (context, to, shard) = (Arc::clone(&self.context), to.clone(), conversation.shard);
-        if conversation.given_up.is_cancelled() {
+        if conversation.cancel.is_cancelled() {
             // The previous batch was answered at the moment when it was given up.
-            conversation.given_up = CancellationToken::new();
+            conversation.cancel = CancellationToken::new();
         }
-        let given_up = conversation.given_up.clone();
-        self.on_their_way.push(Box::pin(async move {
+        let cancel = conversation.cancel.clone();
+        self.batches.push(Box::pin(async move {
             let responses = tokio::select! {
                 biased;
                 responses = propose(&context, (&to, shard), batch) => responses,
-                () = given_up.cancelled() => Err(no_answer(Code::Unavailable)),
+                () = cancel.cancelled() => Err(unresponsive_shard_error(Code::Unavailable)),
             };
-            BatchAnswer {
+            BatchResult {
                 to,
                 sent,
-                answers: responses,
+                responses,
             }
         }));
     }
 
-    fn room(&self) -> Result<(), Error> {
+    fn check_capacity(&self) -> Result<(), Error> {
         if self.in_flight < self.context.settings.in_flight_max as usize {
             Ok(())
         } else {
@@ -275,44 +276,53 @@ impl Sends {
     }
 
     /// Checks everything that a message needs to take a position, and returns the recipient and its shard.
-    fn address(&self, send: &Send) -> Result<(UserId, ShardId), Error> {
-        let to = address(send)?;
-        let known = self.conversations.get(&to);
-        let in_flight = known.map_or(0, |of| of.in_flight);
+    fn admit(&self, send: &Send) -> Result<(UserId, ShardId), Error> {
+        let to = parse_recipient(send)?;
+        let existing = self.conversations.get(&to);
+        let in_flight = existing.map_or(0, |conversation| conversation.in_flight);
         if in_flight >= self.context.settings.conversation_in_flight_max as usize {
             return Err(overloaded(
                 "more unanswered sends to this recipient than Welcome.conversation_in_flight_max",
             ));
         }
-        let shard = known.map_or_else(|| self.context.router.shard_of(&to), |of| of.shard);
-        if self.is_full(shard) {
+        let shard = existing.map_or_else(
+            || self.context.router.shard_of(&to),
+            |conversation| conversation.shard,
+        );
+        if self.is_shard_full(shard) {
             return Err(overloaded(
                 "more unanswered sends to this recipient's shard than half of Welcome.in_flight_max",
             ));
         }
-        if self.is_crowded(shard) {
-            Err(no_answer(Code::Overloaded))
+        if self.is_unresponsive_share_full(shard) {
+            Err(unresponsive_shard_error(Code::Overloaded))
         } else {
             Ok((to, shard))
         }
     }
 
     /// Whether the shard does not answer, and all such shards together have used up their share.
-    fn is_crowded(&self, shard: ShardId) -> bool {
-        let max = self.half();
+    fn is_unresponsive_share_full(&self, shard: ShardId) -> bool {
+        let max = self.shard_share();
         self.in_flight >= max
-            && self.context.router.is_silent(shard)
-            && self.silent().map(|of| of.in_flight).sum::<usize>() >= max
+            && self.context.router.is_unresponsive(shard)
+            && self
+                .unresponsive()
+                .map(|conversation| conversation.in_flight)
+                .sum::<usize>()
+                >= max
     }
 
     /// The message as it is proposed. A body or setting out of bounds is rejected by apply, not here: a final rejection takes its
     /// position and is remembered, so the messages behind it can be accepted.
-    fn item(&self, send: Send) -> SendItem {
+    fn to_item(&self, send: Send) -> SendItem {
         let queue = &self.context.settings.queue;
         // In a group, the place says whose message it is.
-        let names = |about: &Reference| about.author.is_empty() || UserId::is_valid(&about.author);
-        let is_valid = send.relates_to.as_deref().is_none_or(names);
-        let reject = if send.body.len() as u64 > queue.body_bytes_max {
+        let has_valid_author = |reference: &Reference| {
+            reference.author.is_empty() || UserId::is_valid(&reference.author)
+        };
+        let is_valid = send.relates_to.as_deref().is_none_or(has_valid_author);
+        let rejection = if send.body.len() as u64 > queue.body_bytes_max {
             Code::TooLarge
         } else if matches!(send.kind(), Kind::Unspecified | Kind::Notice)
             || send.ttl_ms > queue.ttl_max_ms
@@ -326,7 +336,7 @@ impl Sends {
             producer_id: send.producer_id,
             position: send.position,
             kind: send.kind,
-            body: if reject == Code::Unspecified {
+            body: if rejection == Code::Unspecified {
                 send.body
             } else {
                 bytes::Bytes::new()
@@ -338,7 +348,7 @@ impl Sends {
                 send.ttl_ms
             },
             id: send.id,
-            rejection: reject.into(),
+            rejection: rejection.into(),
             urgent: send.urgent,
             relates_to: send.relates_to.filter(|_| is_valid),
             status_of: send.status_of,
@@ -358,37 +368,37 @@ impl Drop for Sends {
         if !self.is_idle()
             && let Ok(runtime) = Handle::try_current()
         {
-            let rest = std::mem::take(&mut self.on_their_way).count();
-            let stopping = self.context.router.context.shutdown.clone();
-            runtime.spawn(stopping.run_until_cancelled_owned(rest));
+            let remaining = std::mem::take(&mut self.batches).count();
+            let shutdown = self.context.router.context.shutdown.clone();
+            runtime.spawn(shutdown.run_until_cancelled_owned(remaining));
         }
     }
 }
 
-async fn look(looks: &mut Option<Box<Interval>>) {
-    match looks {
-        Some(looks) => drop(looks.tick().await),
+async fn next_tick(shed_timer: &mut Option<Box<Interval>>) {
+    match shed_timer {
+        Some(shed_timer) => drop(shed_timer.tick().await),
         None => std::future::pending().await,
     }
 }
 
 fn overloaded(message: &str) -> Error {
     /// Room becomes free when sends are answered, which takes as long as a commit.
-    const RETRY_MS: u64 = 50;
-    client_errors::retryable(Code::Overloaded, message, RETRY_MS)
+    const RETRY_AFTER_MS: u64 = 50;
+    client_errors::retryable(Code::Overloaded, message, RETRY_AFTER_MS)
 }
 
 /// The shard has had no leader for a while, but may have one again at any time.
-fn no_answer(code: Code) -> Error {
-    const RETRY_MS: u64 = 500;
+fn unresponsive_shard_error(code: Code) -> Error {
+    const RETRY_AFTER_MS: u64 = 500;
     let message =
         "the recipient's shard does not answer, and its share of in_flight_max is used up";
-    client_errors::retryable(code, message, RETRY_MS)
+    client_errors::retryable(code, message, RETRY_AFTER_MS)
 }
 
-fn address(send: &Send) -> Result<UserId, Error> {
-    let invalid = |message: &str| client_errors::last(Code::Invalid, message);
-    check_message_id(&send.id).map_err(|error| invalid(&error.to_string()))?;
+fn parse_recipient(send: &Send) -> Result<UserId, Error> {
+    let invalid = |message: &str| client_errors::permanent(Code::Invalid, message);
+    validate_message_id(&send.id).map_err(|error| invalid(&error.to_string()))?;
     if send.status_of.is_none() && (send.producer_id == 0 || send.position == 0) {
         return Err(invalid("chain and position must be at least 1"));
     }
@@ -400,12 +410,14 @@ async fn propose(
     (to, shard): (&UserId, ShardId),
     batch: storage::Send,
 ) -> Result<Vec<SendResponse>, Error> {
-    let asked = batch.items.len();
+    let item_count = batch.items.len();
     let from = (&context.identity.user, &context.is_restricted);
     let limiter = &context.limiter;
     let outcome = limiter.send(from, (to, shard), batch, context.timeout());
     match outcome.await?.outcome {
-        Some(outcome::Outcome::Send(send)) if send.responses.len() == asked => Ok(send.responses),
+        Some(outcome::Outcome::Send(send)) if send.responses.len() == item_count => {
+            Ok(send.responses)
+        }
         _ => Err(client_errors::retryable(
             Code::Internal,
             "unexpected answer from the leader",
@@ -424,9 +436,11 @@ pub(super) fn reject(id: String, to: String, error: Error) -> SendResponse {
     }
 }
 
-fn measure(response: &SendResponse, since: Instant) {
+fn record_metrics(response: &SendResponse, received_at: Instant) {
     match &response.error {
-        None => metrics::ACCEPT_LATENCY.handle().record(since.elapsed()),
+        None => metrics::ACCEPT_LATENCY
+            .handle()
+            .record(received_at.elapsed()),
         Some(error) => metrics::REJECTED_SENDS
             .of(error.code().as_str_name())
             .increment(1),

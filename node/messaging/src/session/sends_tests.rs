@@ -4,7 +4,9 @@ use std::sync::atomic::AtomicUsize;
 
 use roost_base::config::Config;
 use roost_cluster::router::Router;
-use roost_cluster::testing::{Script, answered, command_of, failed, router, router_of};
+use roost_cluster::testing::{
+    MockPeers, failure_response, outcome_response, proposed_command, router, router_with_shards,
+};
 use roost_proto::peer::{
     LookupState, Response, ShardRequest, ShardResponse, request, response, shard_request,
     shard_response,
@@ -18,19 +20,19 @@ use crate::session::SessionSettings;
 use crate::session::tests::context;
 
 /// A cluster that accepts every message.
-fn accepting() -> Arc<Script> {
+fn accepting_cluster() -> Arc<MockPeers> {
     accepting_unless(|_| false)
 }
 
 /// A cluster that accepts every message, except those to `silent` recipients: for them no node answers.
 fn accepting_unless(
-    silent: impl Fn(&str) -> bool + std::marker::Send + Sync + 'static,
-) -> Arc<Script> {
-    Arc::new(Script::new(move |_, request| {
-        let Some(command::Command::Send(send)) = command_of(request) else {
+    is_unresponsive: impl Fn(&str) -> bool + std::marker::Send + Sync + 'static,
+) -> Arc<MockPeers> {
+    Arc::new(MockPeers::new(move |_, request| {
+        let Some(command::Command::Send(send)) = proposed_command(request) else {
             return None;
         };
-        if silent(&send.to) {
+        if is_unresponsive(&send.to) {
             return None;
         }
         let responses = send.items.iter().map(|item| SendResponse {
@@ -41,18 +43,18 @@ fn accepting_unless(
             error: None,
             last_removal_seq: 0,
         });
-        answered(outcome::Outcome::Send(SendOutcome {
+        outcome_response(outcome::Outcome::Send(SendOutcome {
             responses: responses.collect(),
             ..SendOutcome::default()
         }))
     }))
 }
 
-fn sends(script: &Arc<Script>) -> Sends {
-    sends_through(router(script))
+fn sends(script: &Arc<MockPeers>) -> Sends {
+    sends_with_router(router(script))
 }
 
-fn sends_through(router: Arc<Router>) -> Sends {
+fn sends_with_router(router: Arc<Router>) -> Sends {
     let mut config = Config::default();
     config.queue.body_bytes_max = 10;
     config.queue.ttl_max_ms = 60_000;
@@ -85,7 +87,7 @@ fn send(to: &str, position: u64) -> Send {
 }
 
 /// The ids of each batch so far, with its recipient.
-fn batches(script: &Script) -> Vec<(String, Vec<String>)> {
+fn batches(script: &MockPeers) -> Vec<(String, Vec<String>)> {
     let commands = script.proposed().into_iter();
     let batches = commands.map(|command| match command {
         command::Command::Send(send) => {
@@ -97,13 +99,13 @@ fn batches(script: &Script) -> Vec<(String, Vec<String>)> {
     batches.collect()
 }
 
-fn code(response: Option<SendResponse>) -> Code {
+fn rejection_code(response: Option<SendResponse>) -> Code {
     let response = response.expect("answered at once");
     assert_eq!(response.status(), Status::Rejected);
     response.error.unwrap().code()
 }
 
-async fn all(sends: &mut Sends) -> Vec<String> {
+async fn drain_responses(sends: &mut Sends) -> Vec<String> {
     let mut ids = Vec::new();
     while !sends.is_idle() {
         ids.extend(sends.next().await.into_iter().map(|response| response.id));
@@ -112,13 +114,13 @@ async fn all(sends: &mut Sends) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_conversation_has_one_batch_on_its_way_and_others_do_not_wait() {
-    let script = accepting();
+async fn one_batch_in_flight_per_conversation() {
+    let script = accepting_cluster();
     let mut sends = sends(&script);
     for (to, position) in [("bob", 1), ("bob", 2), ("carol", 1), ("bob", 3)] {
         assert_eq!(sends.push(send(to, position)), None);
     }
-    let answered = all(&mut sends).await;
+    let response_ids = drain_responses(&mut sends).await;
     let batch = |to: &str, ids: &[&str]| {
         (
             to.to_owned(),
@@ -132,21 +134,24 @@ async fn a_conversation_has_one_batch_on_its_way_and_others_do_not_wait() {
         batches,
         [batch("bob", &["bob1"]), batch("carol", &["carol1"])]
     );
-    let of_bob: Vec<&String> = answered.iter().filter(|id| id.starts_with("bob")).collect();
-    assert_eq!(of_bob, ["bob1", "bob2", "bob3"]);
+    let bob_ids: Vec<&String> = response_ids
+        .iter()
+        .filter(|id| id.starts_with("bob"))
+        .collect();
+    assert_eq!(bob_ids, ["bob1", "bob2", "bob3"]);
     assert!(sends.conversations.is_empty(), "nothing is left behind");
 }
 
 /// The user's other devices get copies. An attachment may tell of other devices while the session sends.
 #[tokio::test(start_paused = true)]
-async fn copies_are_asked_for_while_the_user_has_other_devices() {
-    let script = accepting();
+async fn requests_copies_while_user_has_other_devices() {
+    let script = accepting_cluster();
     let mut sends = sends(&script);
     for (position, has_other_devices) in [(1, false), (2, true)] {
-        let others = &sends.context.has_other_devices;
-        others.store(has_other_devices, Ordering::Relaxed);
+        let flag = &sends.context.has_other_devices;
+        flag.store(has_other_devices, Ordering::Relaxed);
         assert_eq!(sends.push(send("bob", position)), None);
-        all(&mut sends).await;
+        drain_responses(&mut sends).await;
     }
     let copies = script.proposed().into_iter().map(|command| match command {
         command::Command::Send(send) => send.copies,
@@ -156,34 +161,37 @@ async fn copies_are_asked_for_while_the_user_has_other_devices() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn more_than_the_bound_is_rejected_until_something_is_answered() {
-    let script = accepting();
+async fn rejects_sends_over_in_flight_limit_until_one_completes() {
+    let script = accepting_cluster();
     let mut sends = sends(&script);
     for position in 1..=5 {
         assert_eq!(sends.push(send("bob", position)), None);
     }
-    assert_eq!(code(sends.push(send("bob", 6))), Code::Overloaded);
+    assert_eq!(rejection_code(sends.push(send("bob", 6))), Code::Overloaded);
     assert_eq!(sends.next().await.len(), 1);
     assert_eq!(sends.push(send("bob", 6)), None);
-    assert_eq!(code(sends.push(send("bob", 7))), Code::Overloaded);
-    assert_eq!(all(&mut sends).await.len(), 5);
+    assert_eq!(rejection_code(sends.push(send("bob", 7))), Code::Overloaded);
+    assert_eq!(drain_responses(&mut sends).await.len(), 5);
     assert_eq!(sends.in_flight, 0);
 }
 
 /// A recipient whose shard does not answer can use only its share; the other recipients have the rest.
 #[tokio::test(start_paused = true)]
-async fn one_recipient_leaves_room_for_others() {
-    let script = accepting();
+async fn one_recipient_cannot_exhaust_in_flight_limit() {
+    let script = accepting_cluster();
     let mut sends = sends(&script);
     let settings = settings(&mut sends);
     settings.conversation_in_flight_max = 3;
     for position in 1..=3 {
         assert_eq!(sends.push(send("bob", position)), None);
     }
-    assert_eq!(code(sends.push(send("bob", 4))), Code::Overloaded);
+    assert_eq!(rejection_code(sends.push(send("bob", 4))), Code::Overloaded);
     assert_eq!(sends.push(send("carol", 1)), None);
     assert_eq!(sends.push(send("dave", 1)), None);
-    assert_eq!(code(sends.push(send("erin", 1))), Code::Overloaded);
+    assert_eq!(
+        rejection_code(sends.push(send("erin", 1))),
+        Code::Overloaded
+    );
     // Answers make room, also within the conversation. A rejected message took no position, so it is sent again.
     while sends
         .conversations
@@ -194,8 +202,8 @@ async fn one_recipient_leaves_room_for_others() {
     for position in 4..=6 {
         assert_eq!(sends.push(send("bob", position)), None);
     }
-    assert_eq!(code(sends.push(send("bob", 7))), Code::Overloaded);
-    all(&mut sends).await;
+    assert_eq!(rejection_code(sends.push(send("bob", 7))), Code::Overloaded);
+    drain_responses(&mut sends).await;
     assert!(sends.conversations.is_empty(), "nothing is left behind");
 }
 
@@ -209,9 +217,10 @@ fn users_of(shard: u32) -> impl Iterator<Item = String> {
 }
 
 /// A session with full pipelines for four recipients, in a cluster whose first shards do not answer.
-fn sends_past(silent: u32) -> Sends {
-    let script = accepting_unless(move |to| ShardId::of_str(to, SHARDS) < ShardId(silent));
-    let mut sends = sends_through(router_of(SHARDS, &script));
+fn sends_with_unresponsive_shards(unresponsive_shards: u32) -> Sends {
+    let script =
+        accepting_unless(move |to| ShardId::of_str(to, SHARDS) < ShardId(unresponsive_shards));
+    let mut sends = sends_with_router(router_with_shards(SHARDS, &script));
     let settings = settings(&mut sends);
     settings.in_flight_max = 4 * PIPELINE;
     settings.conversation_in_flight_max = PIPELINE;
@@ -229,7 +238,7 @@ fn flood(sends: &mut Sends, recipients: &[String]) {
 }
 
 /// How long one message waits for its answer, while messages to other recipients may be rejected.
-async fn answered_after(sends: &mut Sends, to: &str, position: u64) -> Duration {
+async fn send_latency(sends: &mut Sends, to: &str, position: u64) -> Duration {
     let sent = Instant::now();
     assert_eq!(sends.push(send(to, position)), None, "at {position}");
     while !sends.next().await.iter().any(|response| response.to == to) {}
@@ -238,15 +247,18 @@ async fn answered_after(sends: &mut Sends, to: &str, position: u64) -> Duration 
 
 /// One shard that does not answer never delays messages to other shards, however many of its users are recipients.
 #[tokio::test(start_paused = true)]
-async fn a_silent_shard_leaves_room_for_others() {
-    let mut sends = sends_past(1);
-    let silent: Vec<String> = users_of(0).take(10).collect();
+async fn unresponsive_shard_does_not_block_others() {
+    let mut sends = sends_with_unresponsive_shards(1);
+    let unresponsive: Vec<String> = users_of(0).take(10).collect();
     let bob = users_of(1).next().unwrap();
     let started = Instant::now();
     for position in 1..=300 {
-        flood(&mut sends, &silent);
-        let took = answered_after(&mut sends, &bob, position).await;
-        assert!(took < Duration::from_millis(10), "{took:?} at {position}");
+        flood(&mut sends, &unresponsive);
+        let elapsed = send_latency(&mut sends, &bob, position).await;
+        assert!(
+            elapsed < Duration::from_millis(10),
+            "{elapsed:?} at {position}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(
@@ -257,56 +269,61 @@ async fn a_silent_shard_leaves_room_for_others() {
 
 /// Two shards that stop answering at once may use all the room, until the node notices that they do not answer.
 #[tokio::test(start_paused = true)]
-async fn two_silent_shards_leave_room_for_others_after_a_second() {
-    let mut sends = sends_past(2);
-    let silent: Vec<String> = (0..2).flat_map(|shard| users_of(shard).take(4)).collect();
+async fn two_unresponsive_shards_block_others_for_about_one_second() {
+    let mut sends = sends_with_unresponsive_shards(2);
+    let unresponsive: Vec<String> = (0..2).flat_map(|shard| users_of(shard).take(4)).collect();
     let bob = users_of(2).next().unwrap();
 
     let started = Instant::now();
-    flood(&mut sends, &silent);
-    assert_eq!(code(sends.push(send(&bob, 1))), Code::Overloaded);
-    let given_up = sends.next().await.into_iter();
-    let codes: Vec<Code> = given_up.map(|response| code(Some(response))).collect();
-    let took = started.elapsed();
-    assert!(took < Duration::from_millis(1_200), "{took:?}");
+    flood(&mut sends, &unresponsive);
+    assert_eq!(rejection_code(sends.push(send(&bob, 1))), Code::Overloaded);
+    let abandoned = sends.next().await.into_iter();
+    let codes: Vec<Code> = abandoned
+        .map(|response| rejection_code(Some(response)))
+        .collect();
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_millis(1_200), "{elapsed:?}");
     assert_eq!(codes, [Code::Unavailable; PIPELINE as usize]);
 
     for position in 1..=300 {
-        flood(&mut sends, &silent);
-        let took = answered_after(&mut sends, &bob, position).await;
-        assert!(took < Duration::from_millis(10), "{took:?} at {position}");
+        flood(&mut sends, &unresponsive);
+        let elapsed = send_latency(&mut sends, &bob, position).await;
+        assert!(
+            elapsed < Duration::from_millis(10),
+            "{elapsed:?} at {position}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_holds_so_many_messages() {
-    let script = accepting();
+async fn batch_size_is_limited() {
+    let script = accepting_cluster();
     let mut sends = sends(&script);
     let settings = settings(&mut sends);
     settings.in_flight_max = 1_000;
     for position in 1..=BATCH_ITEMS as u64 + 11 {
         assert_eq!(sends.push(send("bob", position)), None);
     }
-    all(&mut sends).await;
+    drain_responses(&mut sends).await;
     let sizes: Vec<usize> = batches(&script).iter().map(|(_, ids)| ids.len()).collect();
     assert_eq!(sizes, [1, BATCH_ITEMS, 10]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_without_id_chain_position_or_recipient_are_rejected_at_once() {
-    let script = accepting();
+async fn rejects_invalid_id_producer_position_or_recipient_immediately() {
+    let script = accepting_cluster();
     let mut sends = sends(&script);
-    let wrong: [fn(&mut Send); 4] = [
+    let mutations: [fn(&mut Send); 4] = [
         |send| send.id.clear(),
         |send| send.producer_id = 0,
         |send| send.position = 0,
         |send| send.to = "Bob".to_owned(),
     ];
-    for wrong in wrong {
+    for mutations in mutations {
         let mut send = send("bob", 1);
-        wrong(&mut send);
-        assert_eq!(code(sends.push(send)), Code::Invalid);
+        mutations(&mut send);
+        assert_eq!(rejection_code(sends.push(send)), Code::Invalid);
     }
     assert!(sends.is_idle());
     assert_eq!(sends.in_flight, 0);
@@ -314,19 +331,19 @@ async fn messages_without_id_chain_position_or_recipient_are_rejected_at_once() 
 
 /// A rejection that takes a position goes through apply, without the body.
 #[tokio::test(start_paused = true)]
-async fn messages_out_of_bounds_are_rejected_at_their_position() {
-    let script = accepting();
+async fn out_of_range_messages_are_rejected_at_their_position() {
+    let script = accepting_cluster();
     let mut sends = sends(&script);
-    let mut long = send("bob", 1);
-    long.body = bytes::Bytes::from(vec![0; 11]);
-    let mut late = send("bob", 2);
-    late.ttl_ms = 60_001;
-    let mut odd = send("bob", 3);
-    odd.kind = Kind::Unspecified.into();
-    for send in [long, late, odd, send("bob", 4)] {
+    let mut too_large = send("bob", 1);
+    too_large.body = bytes::Bytes::from(vec![0; 11]);
+    let mut ttl_too_long = send("bob", 2);
+    ttl_too_long.ttl_ms = 60_001;
+    let mut no_kind = send("bob", 3);
+    no_kind.kind = Kind::Unspecified.into();
+    for send in [too_large, ttl_too_long, no_kind, send("bob", 4)] {
         assert_eq!(sends.push(send), None);
     }
-    all(&mut sends).await;
+    drain_responses(&mut sends).await;
     let mut items = Vec::new();
     for command in script.proposed() {
         if let command::Command::Send(send) = command {
@@ -348,9 +365,9 @@ async fn messages_out_of_bounds_are_rejected_at_their_position() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_leader_everything_is_rejected_and_may_come_again() {
-    let script = Arc::new(Script::new(|_, _| {
-        failed(roost_cluster::replica::Error::NotLeader { leader: None })
+async fn all_sends_fail_retryably_without_leader() {
+    let script = Arc::new(MockPeers::new(|_, _| {
+        failure_response(roost_cluster::replica::Error::NotLeader { leader: None })
     }));
     let mut sends = sends(&script);
     for position in 1..=3 {
@@ -376,17 +393,17 @@ async fn without_a_leader_everything_is_rejected_and_may_come_again() {
 }
 
 /// A cluster in which no recipient has an account, and the second lookup spends the budget.
-fn without_accounts() -> Arc<Script> {
+fn without_accounts() -> Arc<MockPeers> {
     let lookups = AtomicUsize::new(0);
-    Arc::new(Script::new(move |_, request| {
-        let is_spent = || lookups.load(Ordering::Relaxed) >= 2;
+    Arc::new(MockPeers::new(move |_, request| {
+        let is_exhausted = || lookups.load(Ordering::Relaxed) >= 2;
         if let Some(request::Request::Shard(ShardRequest {
             request: Some(shard_request::Request::ReadLookups(read)),
             ..
         })) = &request.request
         {
             let state = shard_response::Response::Lookups(LookupState {
-                wait_ms: if is_spent() { 60_000 } else { 0 },
+                wait_ms: if is_exhausted() { 60_000 } else { 0 },
                 unknown: read.peers.clone(),
             });
             let response = Some(response::Response::Shard(ShardResponse {
@@ -394,7 +411,7 @@ fn without_accounts() -> Arc<Script> {
             }));
             return Some(Response { response });
         }
-        answered(match command_of(request)? {
+        outcome_response(match proposed_command(request)? {
             command::Command::Send(send) if send.is_restricted => {
                 outcome::Outcome::Rejected(too_many_lookups(0))
             }
@@ -411,7 +428,7 @@ fn without_accounts() -> Arc<Script> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recipients_without_an_account_restrict_their_sender() {
+async fn sending_to_missing_accounts_restricts_sender() {
     let script = without_accounts();
     let mut sends = sends(&script);
     let mut delays = Vec::new();
@@ -426,12 +443,12 @@ async fn recipients_without_an_account_restrict_their_sender() {
     let before = script.proposed().len();
     let mut bot = Sends::new(context(router(&script), "bot", 1, Config::default()));
     assert_eq!(bot.push(send("bob", 1)), None);
-    all(&mut bot).await;
+    drain_responses(&mut bot).await;
     assert_eq!(script.proposed().len(), before + 1, "only the message");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_disconnects_is_still_charged() {
+async fn disconnected_client_is_still_charged() {
     let script = without_accounts();
     let mut sends = sends(&script);
     assert_eq!(sends.push(send("bob", 1)), None);

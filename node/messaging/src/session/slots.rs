@@ -5,12 +5,12 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use roost_base::limits::Bound;
+use roost_base::limits::FairShare;
 use roost_base::metrics;
 use roost_base::types::{UserId, user_hash};
 
 /// Maximum number of sessions of one person. Each can hold megabytes for a client that stalls.
-const PER_PERSON_MAX: u64 = 64;
+const PER_USER_MAX: u64 = 64;
 
 /// Maximum number of sessions of one service, which has one for each request to the HTTP API.
 const PER_SERVICE_MAX: u64 = 1024;
@@ -36,12 +36,12 @@ pub(super) struct OpenSessions {
     /// The number of sessions for balancing between nodes.
     pub(super) load: u64,
     /// The sessions of each user, by the hash of the user id.
-    of_users: HashMap<u64, u64>,
+    per_user: HashMap<u64, u64>,
 }
 
 impl Slot {
     /// Returns `None` if all slots are taken, or if the user has their share.
-    pub(super) fn take(
+    pub(super) fn try_acquire(
         open: &Arc<Mutex<OpenSessions>>,
         sessions_max: usize,
         user: &UserId,
@@ -49,21 +49,21 @@ impl Slot {
         let held_max = if UserId::is_service(user.as_str()) {
             PER_SERVICE_MAX
         } else {
-            PER_PERSON_MAX
+            PER_USER_MAX
         };
         let user = user_hash(user.as_str());
         let mut sessions = open.lock();
-        let slots = Bound {
+        let slots = FairShare {
             max: sessions_max as u64,
-            taken: sessions.count,
+            used: sessions.count,
         };
-        let held = sessions.of_users.get(&user).copied().unwrap_or_default();
-        if held >= held_max || !slots.has_room(1) || !slots.allows(held, 1) {
+        let held = sessions.per_user.get(&user).copied().unwrap_or_default();
+        if held >= held_max || !slots.has_capacity(1) || !slots.allows(held, 1) {
             return None;
         }
         sessions.count += 1;
         sessions.load += u64::from(held < LOAD_PER_USER_MAX);
-        sessions.of_users.insert(user, held + 1);
+        sessions.per_user.insert(user, held + 1);
         metrics::SESSIONS.handle().increment(1.0);
         let open = Arc::clone(open);
         Some(Self {
@@ -78,7 +78,7 @@ impl Drop for Slot {
     fn drop(&mut self) {
         let sessions = &mut *self.open.lock();
         sessions.count -= 1;
-        if let Entry::Occupied(mut held) = sessions.of_users.entry(self.user) {
+        if let Entry::Occupied(mut held) = sessions.per_user.entry(self.user) {
             *held.get_mut() -= 1;
             sessions.load -= u64::from(*held.get() < LOAD_PER_USER_MAX);
             if *held.get() == 0 {

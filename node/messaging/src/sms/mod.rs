@@ -7,7 +7,7 @@ mod tests;
 use std::sync::Arc;
 
 pub use provider::Provider;
-use provider::{Error, Text};
+use provider::{Error, SmsMessage};
 use roost_base::auth::Hash;
 use roost_base::metrics;
 use roost_cluster::replica::ExternalJob;
@@ -16,24 +16,24 @@ use roost_proto::storage::{SendPin, job};
 use roost_state::shard::expires_ms;
 
 use crate::jobs::http_client::hex;
-use crate::jobs::{Attempt, Service};
+use crate::jobs::{AttemptOutcome, JobHandler};
 
 /// Pause after the first failed attempt. It doubles with each further one, so a PIN gets at most 7 attempts.
-const RETRY_PAUSE_MS: u64 = 5_000;
+const RETRY_DELAY_MS: u64 = 5_000;
 
 /// Sends the text messages of the shards that this node leads.
-pub struct Texts {
+pub struct SmsHandler {
     router: Arc<Router>,
     provider: Option<Provider>,
 }
 
-impl Texts {
+impl SmsHandler {
     /// Without a provider all text messages are tried again later, perhaps by another node.
     #[must_use]
     pub fn new(router: Arc<Router>, provider: Option<Provider>) -> Self {
         // Prometheus sees no increase in a counter that first appears as 1.
         for result in ["sent", "retried", "given_up"] {
-            metrics::TEXTS.of(result).increment(0);
+            metrics::SMS_ATTEMPTS.of(result).increment(0);
         }
         Self { router, provider }
     }
@@ -52,50 +52,48 @@ impl Texts {
         let pin = context.placement().secret.pin(user, request, *requested_ms);
         let id = Hash::of(&[user.as_bytes(), request, &requested_ms.to_be_bytes()].concat());
         let name = &context.config.sms.app_name;
-        let text = Text {
+        let sms = SmsMessage {
             to: user.clone(),
             body: format!("{pin} is your PIN for {name}. Do not share it."),
             id: hex(id.as_bytes()),
         };
-        provider.send(&text, (context.wall)()).await
+        provider.send(&sms, (context.wall_clock)()).await
     }
 
     /// Shard time, as far as this node can tell: it may be ahead of the wall clock, but never before the job was due.
     fn now_ms(&self, job: &ExternalJob) -> u64 {
-        (self.router.context.wall)().max(job.id.due_ms)
+        (self.router.context.wall_clock)().max(job.id.due_ms)
     }
 }
 
-impl Service for Texts {
-    async fn attempt(&self, job: &ExternalJob) -> Attempt {
+impl JobHandler for SmsHandler {
+    async fn attempt(&self, job: &ExternalJob) -> AttemptOutcome {
         let Some(job::Job::SendPin(pin)) = &job.job.job else {
-            return Attempt::Ended;
+            return AttemptOutcome::Finished;
         };
         let sent = self.send(job, pin).await;
         let now_ms = self.now_ms(job);
         let Err(error) = sent else {
             let delay_ms = now_ms.saturating_sub(pin.requested_ms);
-            metrics::TEXT_DELAY
-                .handle()
-                .record(delay_ms as f64 / 1000.0);
-            metrics::TEXTS.of("sent").increment(1);
-            return Attempt::Ended;
+            metrics::SMS_DELAY.handle().record(delay_ms as f64 / 1000.0);
+            metrics::SMS_ATTEMPTS.of("sent").increment(1);
+            return AttemptOutcome::Finished;
         };
         let retry_at_ms = retry_at_ms(job, now_ms).filter(|_| error.is_retryable());
         let result = retry_at_ms.map_or("given_up", |_| "retried");
-        metrics::TEXTS.of(result).increment(1);
+        metrics::SMS_ATTEMPTS.of(result).increment(1);
         let error = format!("{:#}", anyhow::Error::from(error));
         tracing::warn!(shard = %job.shard, error, result, "a text message was not sent");
-        retry_at_ms.map_or(Attempt::Ended, Attempt::Again)
+        retry_at_ms.map_or(AttemptOutcome::Finished, AttemptOutcome::RetryAt)
     }
 
-    fn measure(&self, working: usize) {
-        metrics::SENDING_TEXTS.handle().set(working as f64);
+    fn record_in_progress(&self, count: usize) {
+        metrics::IN_FLIGHT_SMS.handle().set(count as f64);
     }
 }
 
 /// When to try again after a failed attempt. `None` if the PIN will have expired.
 fn retry_at_ms(job: &ExternalJob, now_ms: u64) -> Option<u64> {
-    let pause_ms = RETRY_PAUSE_MS << job.job.failures.min(16);
-    Some(now_ms + pause_ms).filter(|at_ms| Some(*at_ms) < expires_ms(&job.job))
+    let delay_ms = RETRY_DELAY_MS << job.job.failures.min(16);
+    Some(now_ms + delay_ms).filter(|at_ms| Some(*at_ms) < expires_ms(&job.job))
 }

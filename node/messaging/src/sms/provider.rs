@@ -7,9 +7,9 @@ use reqwest::{Client, Response, StatusCode};
 use roost_base::config::{Sms, SmsProvider};
 use serde_json::{Value, json};
 
-use crate::jobs::http_client::{Unusable, client, read_secret, signed};
+use crate::jobs::http_client::{SetupError, client, read_secret, sign_request};
 
-const TWILIO: &str = "https://api.twilio.com";
+const TWILIO_URL: &str = "https://api.twilio.com";
 
 /// Why a text message was not sent.
 #[derive(Debug, thiserror::Error)]
@@ -21,7 +21,7 @@ pub(super) enum Error {
     Expired,
     /// The text message may have been sent.
     #[error("the provider does not answer")]
-    NoAnswer(#[source] reqwest::Error),
+    NoResponse(#[source] reqwest::Error),
     #[error("the provider answers {status}{}", code.map_or_else(String::new, |code| format!(", error code {code}")))]
     Rejected {
         status: StatusCode,
@@ -34,7 +34,7 @@ impl Error {
     /// Whether the same text message may be sent later.
     pub(super) fn is_retryable(&self) -> bool {
         match self {
-            Self::NoProvider | Self::NoAnswer(_) => true,
+            Self::NoProvider | Self::NoResponse(_) => true,
             Self::Expired => false,
             Self::Rejected { status, .. } => {
                 status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
@@ -44,7 +44,7 @@ impl Error {
 }
 
 /// A text message to a phone.
-pub(super) struct Text {
+pub(super) struct SmsMessage {
     /// The phone number, with `+` and country code.
     pub(super) to: String,
     pub(super) body: String,
@@ -70,14 +70,14 @@ impl Provider {
     ///
     /// # Errors
     /// See [`Unusable`].
-    pub fn load(settings: &Sms) -> Result<Option<Self>, Unusable> {
+    pub fn load(settings: &Sms) -> Result<Option<Self>, SetupError> {
         let (url, api) = match settings.provider {
             SmsProvider::Off => return Ok(None),
-            SmsProvider::Twilio => twilio(settings),
+            SmsProvider::Twilio => twilio_endpoint(settings),
             SmsProvider::Webhook => (settings.url.clone(), Api::Webhook),
         };
         Ok(Some(Self {
-            http: client(&url).map_err(|source| Unusable::Tls {
+            http: client(&url).map_err(|source| SetupError::Tls {
                 setting: "sms.url",
                 source,
             })?,
@@ -91,24 +91,24 @@ impl Provider {
     ///
     /// # Errors
     /// See [`Error`].
-    pub(super) async fn send(&self, text: &Text, now_ms: u64) -> Result<(), Error> {
-        let call = self.http.post(&self.url);
-        let call = match &self.api {
+    pub(super) async fn send(&self, sms: &SmsMessage, now_ms: u64) -> Result<(), Error> {
+        let request = self.http.post(&self.url);
+        let request = match &self.api {
             Api::Twilio { account, sender } => {
                 let form = [
-                    ("To", text.to.as_str()),
+                    ("To", sms.to.as_str()),
                     (sender_field(sender), sender),
-                    ("Body", &text.body),
+                    ("Body", &sms.body),
                 ];
-                call.basic_auth(account, Some(&self.secret)).form(&form)
+                request.basic_auth(account, Some(&self.secret)).form(&form)
             }
             Api::Webhook => {
-                let body = json!({"to": text.to, "text": text.body, "id": text.id});
-                signed(call, &self.secret, now_ms / 1000, &body)
+                let body = json!({"to": sms.to, "text": sms.body, "id": sms.id});
+                sign_request(request, &self.secret, now_ms / 1000, &body)
             }
         };
-        let response = call.send().await;
-        let response = response.map_err(|error| Error::NoAnswer(error.without_url()))?;
+        let response = request.send().await;
+        let response = response.map_err(|error| Error::NoResponse(error.without_url()))?;
         match response.status() {
             status if status.is_success() => Ok(()),
             status => Err(Error::Rejected {
@@ -119,10 +119,10 @@ impl Provider {
     }
 }
 
-fn twilio(settings: &Sms) -> (String, Api) {
+fn twilio_endpoint(settings: &Sms) -> (String, Api) {
     let (account, sender) = (settings.account.clone(), settings.sender.clone());
     let base = match settings.url.trim_end_matches('/') {
-        "" => TWILIO,
+        "" => TWILIO_URL,
         base => base,
     };
     let url = format!("{base}/2010-04-01/Accounts/{account}/Messages.json");
@@ -140,7 +140,7 @@ fn sender_field(sender: &str) -> &'static str {
 
 /// The provider's own error code, for the log. Only the code is taken, because the rest may contain the phone number.
 async fn error_code(mut response: Response) -> Option<u64> {
-    let start = response.chunk().await.ok()??;
-    let response: Value = serde_json::from_slice(&start).ok()?;
+    let first_chunk = response.chunk().await.ok()??;
+    let response: Value = serde_json::from_slice(&first_chunk).ok()?;
     response["code"].as_u64().filter(|code| *code < 100_000)
 }

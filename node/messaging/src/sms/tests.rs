@@ -8,10 +8,10 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use reqwest::StatusCode;
 use roost_base::config::{Sms, SmsProvider};
-use roost_cluster::testing::{NOON_MS, SHARD, Script, answered, router};
-use roost_local::Texts;
+use roost_cluster::testing::{MockPeers, NOON_MS, SHARD, outcome_response, router};
+use roost_local::SmsSink;
 use roost_proto::storage::{Job, JobId, command};
-use roost_state::shard::PIN_VALID_MS;
+use roost_state::shard::PIN_TTL_MS;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -21,8 +21,8 @@ use crate::jobs::Worker;
 
 const PHONE: &str = "+4915100000001";
 
-fn text() -> Text {
-    Text {
+fn test_sms() -> SmsMessage {
+    SmsMessage {
         to: PHONE.to_owned(),
         body: "12345 is your PIN".to_owned(),
         id: "0a".to_owned(),
@@ -50,7 +50,7 @@ fn provider(settings: &Sms) -> Provider {
 }
 
 /// A server that gives every request the same answer, and passes it on.
-async fn server(status: StatusCode) -> (String, mpsc::Receiver<(Parts, String)>) {
+async fn start_server(status: StatusCode) -> (String, mpsc::Receiver<(Parts, String)>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (sender, requests) = mpsc::channel(16);
@@ -62,8 +62,9 @@ async fn server(status: StatusCode) -> (String, mpsc::Receiver<(Parts, String)>)
             let body = String::from_utf8(body.to_vec()).unwrap();
             sender.send((head, body)).await.unwrap();
             let location = [("location", "/elsewhere")];
-            let told = format!("{{\"code\": 21211, \"message\": \"{PHONE} is not valid\"}}");
-            (status, location, told)
+            let response_body =
+                format!("{{\"code\": 21211, \"message\": \"{PHONE} is not valid\"}}");
+            (status, location, response_body)
         }
     });
     tokio::spawn(async move { axum::serve(listener, service).await });
@@ -71,10 +72,13 @@ async fn server(status: StatusCode) -> (String, mpsc::Receiver<(Parts, String)>)
 }
 
 #[tokio::test]
-async fn twilio_gets_its_form() {
-    let (url, mut requests) = server(StatusCode::CREATED).await;
+async fn sends_form_to_twilio() {
+    let (url, mut requests) = start_server(StatusCode::CREATED).await;
     let (_directory, mut settings) = settings(SmsProvider::Twilio, &url);
-    provider(&settings).send(&text(), NOON_MS).await.unwrap();
+    provider(&settings)
+        .send(&test_sms(), NOON_MS)
+        .await
+        .unwrap();
     let (head, body) = requests.recv().await.unwrap();
     assert_eq!(head.method, "POST");
     assert_eq!(head.uri, "/2010-04-01/Accounts/AC1/Messages.json");
@@ -85,13 +89,16 @@ async fn twilio_gets_its_form() {
         "To=%2B4915100000001&From=%2B15005550006&Body=12345+is+your+PIN"
     );
     settings.sender = format!("MG{}", "0".repeat(32));
-    provider(&settings).send(&text(), NOON_MS).await.unwrap();
+    provider(&settings)
+        .send(&test_sms(), NOON_MS)
+        .await
+        .unwrap();
     let (_, body) = requests.recv().await.unwrap();
     assert!(body.contains("&MessagingServiceSid=MG0"), "{body}");
 }
 
 #[tokio::test]
-async fn only_passing_troubles_are_tried_again() {
+async fn retries_only_transient_errors() {
     for (status, is_retryable) in [
         (StatusCode::TOO_MANY_REQUESTS, true),
         (StatusCode::INTERNAL_SERVER_ERROR, true),
@@ -100,15 +107,15 @@ async fn only_passing_troubles_are_tried_again() {
         (StatusCode::UNAUTHORIZED, false),
         (StatusCode::TEMPORARY_REDIRECT, false),
     ] {
-        let (url, mut requests) = server(status).await;
+        let (url, mut requests) = start_server(status).await;
         let (_directory, settings) = settings(SmsProvider::Webhook, &url);
-        let error = provider(&settings).send(&text(), NOON_MS).await;
+        let error = provider(&settings).send(&test_sms(), NOON_MS).await;
         let error = error.expect_err("rejected");
         assert_eq!(error.is_retryable(), is_retryable, "{status}");
-        let shown = error.to_string();
+        let message = error.to_string();
         assert!(
-            shown.contains("21211") && !shown.contains(PHONE),
-            "the code and nothing else: {shown}"
+            message.contains("21211") && !message.contains(PHONE),
+            "the code and nothing else: {message}"
         );
         requests.recv().await.unwrap();
         assert!(requests.try_recv().is_err(), "no redirect is followed");
@@ -117,13 +124,13 @@ async fn only_passing_troubles_are_tried_again() {
 
 /// The server accepts the connection and stays silent. Time stands still until the call waits for nothing but its time-out.
 #[tokio::test(start_paused = true)]
-async fn a_silent_provider_is_left_after_a_while() {
+async fn unresponsive_provider_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let (_directory, settings) = settings(SmsProvider::Webhook, &url);
-    let error = provider(&settings).send(&text(), NOON_MS).await;
+    let error = provider(&settings).send(&test_sms(), NOON_MS).await;
     let error = error.expect_err("no answer");
-    assert!(matches!(error, Error::NoAnswer(_)) && error.is_retryable());
+    assert!(matches!(error, Error::NoResponse(_)) && error.is_retryable());
     assert!(!format!("{:#}", anyhow::Error::from(error)).contains(&url));
 }
 
@@ -147,14 +154,17 @@ fn job(age_ms: u64, failures: u32) -> ExternalJob {
 }
 
 /// Runs a worker on one job, and returns when the job is due again; 0 if it is finished.
-async fn retry_at_of(provider: Option<Provider>, job: ExternalJob) -> u64 {
-    let script = Arc::new(Script::new(|_, _| {
-        answered(roost_proto::storage::outcome::Outcome::Done(
+async fn run_job(provider: Option<Provider>, job: ExternalJob) -> u64 {
+    let script = Arc::new(MockPeers::new(|_, _| {
+        outcome_response(roost_proto::storage::outcome::Outcome::Done(
             roost_proto::storage::Done::default(),
         ))
     }));
     let router = router(&script);
-    let worker = Worker::new(Arc::clone(&router), super::Texts::new(router, provider));
+    let worker = Worker::new(
+        Arc::clone(&router),
+        super::SmsHandler::new(router, provider),
+    );
     let (sender, jobs) = mpsc::channel(1);
     sender.send(job.clone()).await.unwrap();
     drop(sender);
@@ -169,37 +179,37 @@ async fn retry_at_of(provider: Option<Provider>, job: ExternalJob) -> u64 {
 }
 
 #[tokio::test]
-async fn a_phone_gets_its_pin_after_a_retry() {
+async fn delivers_pin_after_retry() {
     let directory = tempfile::tempdir().unwrap();
-    let mut texts = Texts::start(directory.path()).await.unwrap();
+    let mut sink = SmsSink::start(directory.path()).await.unwrap();
     let settings = Sms {
         provider: SmsProvider::Webhook,
-        url: texts.url().to_owned(),
-        secret_file: texts.secret_file().to_owned(),
+        url: sink.url().to_owned(),
+        secret_file: sink.secret_file().to_owned(),
         ..Sms::default()
     };
     let provider = || Some(provider(&settings));
-    texts.reject_next(503);
-    let retry_at_ms = retry_at_of(provider(), job(1_000, 0)).await;
-    assert_eq!(retry_at_ms, NOON_MS + RETRY_PAUSE_MS);
-    assert_eq!(retry_at_of(provider(), job(1_000, 1)).await, 0);
-    let text = texts.next().await;
+    sink.reject_next(503);
+    let retry_at_ms = run_job(provider(), job(1_000, 0)).await;
+    assert_eq!(retry_at_ms, NOON_MS + RETRY_DELAY_MS);
+    assert_eq!(run_job(provider(), job(1_000, 1)).await, 0);
+    let sms = sink.next().await;
     let pin = roost_base::auth::ClusterSecret::default().pin(PHONE, &[10; 32], NOON_MS - 1_000);
-    assert_eq!(text.to, PHONE);
+    assert_eq!(sms.to, PHONE);
     assert_eq!(
-        text.text,
+        sms.text,
         format!("{pin} is your PIN for Roost. Do not share it.")
     );
-    assert_eq!(text.pin(), pin);
-    assert_eq!(text.id.len(), 64);
+    assert_eq!(sms.pin(), pin);
+    assert_eq!(sms.id.len(), 64);
 }
 
 #[tokio::test(start_paused = true)]
-async fn pauses_grow_until_the_pin_expires() {
-    let retry = async |age_ms, failures| retry_at_of(None, job(age_ms, failures)).await;
+async fn backoff_grows_until_pin_expires() {
+    let retry = async |age_ms, failures| run_job(None, job(age_ms, failures)).await;
     assert_eq!(retry(0, 0).await, NOON_MS + 5_000);
     assert_eq!(retry(0, 3).await, NOON_MS + 40_000);
-    assert_eq!(retry(PIN_VALID_MS - 40_001, 3).await, NOON_MS + 40_000);
-    assert_eq!(retry(PIN_VALID_MS - 40_000, 3).await, 0, "given up");
-    assert_eq!(retry(PIN_VALID_MS, 0).await, 0, "expired");
+    assert_eq!(retry(PIN_TTL_MS - 40_001, 3).await, NOON_MS + 40_000);
+    assert_eq!(retry(PIN_TTL_MS - 40_000, 3).await, 0, "given up");
+    assert_eq!(retry(PIN_TTL_MS, 0).await, 0, "expired");
 }

@@ -24,9 +24,9 @@ const BATCH_MESSAGES_MAX: usize = 100;
 /// Bytes of their bodies. A single larger message is a call of its own.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 /// Pause after a chat's first failed call. It doubles with each further one.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum pause between two calls for one chat.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Backlog {
@@ -47,33 +47,37 @@ pub(super) struct Backlog {
 
 #[derive(Default)]
 struct Chat {
-    waiting: VecDeque<(u64, Envelope)>,
+    pending: VecDeque<(u64, Envelope)>,
     failures: u32,
 }
 
 impl Chat {
     /// Returns the sender of the first waiting message.
     fn sender(&self) -> &str {
-        self.waiting.front().map_or("", |(_, first)| &first.from)
+        self.pending.front().map_or("", |(_, first)| &first.from)
     }
 
     /// Erases the texts that `change` edits or deletes, as the queue has done with its entries.
-    fn withdraw(&mut self, change: &Envelope, incarnation: u64) {
-        let Some(about) = change.relates_to.as_deref().filter(|about| about.redacts()) else {
+    fn redact(&mut self, change: &Envelope, incarnation: u64) {
+        let Some(reference) = change
+            .relates_to
+            .as_deref()
+            .filter(|reference| reference.redacts())
+        else {
             return;
         };
-        let target = about.message_ref.unwrap_or_default();
-        for (seq, envelope) in &mut self.waiting {
+        let target = reference.message_ref.unwrap_or_default();
+        for (seq, envelope) in &mut self.pending {
             let is_target = if envelope.group.is_empty() {
                 *seq == target.seq && [0, incarnation].contains(&target.incarnation)
             } else {
                 envelope
                     .message_ref
-                    .is_some_and(|place| place.seq == target.seq)
+                    .is_some_and(|message_ref| message_ref.seq == target.seq)
             };
-            let is_earlier_edit = envelope.relates_to.as_deref().is_some_and(|about| {
-                about.relation() == Relation::Edit
-                    && about.message_ref.unwrap_or_default().seq == target.seq
+            let is_earlier_edit = envelope.relates_to.as_deref().is_some_and(|reference| {
+                reference.relation() == Relation::Edit
+                    && reference.message_ref.unwrap_or_default().seq == target.seq
             });
             if is_target || is_earlier_edit {
                 envelope.body.clear();
@@ -105,11 +109,11 @@ impl Backlog {
             self.unread.insert(seq, mark);
             self.unfinished.insert(seq);
             let chat = self.chats.entry(name.clone()).or_default();
-            if chat.waiting.is_empty() {
+            if chat.pending.is_empty() {
                 self.ready.push_back(name);
             }
-            chat.withdraw(&envelope, incarnation);
-            chat.waiting.push_back((seq, envelope));
+            chat.redact(&envelope, incarnation);
+            chat.pending.push_back((seq, envelope));
         }
     }
 
@@ -121,12 +125,12 @@ impl Backlog {
         if self.calls.len() == CALLS_MAX {
             return None;
         }
-        let index = self.ready.iter().position(|name| self.may_start(name))?;
+        let index = self.ready.iter().position(|name| self.can_start(name))?;
         let name = self.ready.remove(index)?;
         let (chat, mut bytes) = (&self.chats[&name], 0);
         self.calls.insert(name.clone(), chat.sender().to_owned());
         self.retrying += usize::from(chat.failures > 0);
-        let next = chat.waiting.iter().map(|(_, envelope)| envelope);
+        let next = chat.pending.iter().map(|(_, envelope)| envelope);
         let next = next.take(BATCH_MESSAGES_MAX >> (2 * chat.failures.min(3)));
         let next = next.enumerate().take_while(|(index, envelope)| {
             bytes += envelope.body.len();
@@ -139,10 +143,11 @@ impl Backlog {
         })
     }
 
-    fn may_start(&self, name: &str) -> bool {
+    fn can_start(&self, name: &str) -> bool {
         let chat = &self.chats[name];
-        let own = self.calls.values().filter(|it| *it == chat.sender());
-        own.count() < SENDER_CALLS_MAX && (chat.failures == 0 || self.retrying < RETRIES_MAX)
+        let sender_calls = self.calls.values().filter(|it| *it == chat.sender());
+        sender_calls.count() < SENDER_CALLS_MAX
+            && (chat.failures == 0 || self.retrying < RETRIES_MAX)
     }
 
     /// Records the end of a call.
@@ -152,17 +157,17 @@ impl Backlog {
         self.calls.remove(&batch.chat);
         self.retrying -= usize::from(chat.failures > 0);
         if !has_succeeded {
-            let pause = RETRY_PAUSE * (1 << chat.failures.min(16));
+            let delay = RETRY_DELAY * (1 << chat.failures.min(16));
             chat.failures += 1;
             self.retries
-                .insert((now + pause.min(RETRY_PAUSE_MAX), batch.chat));
+                .insert((now + delay.min(RETRY_DELAY_MAX), batch.chat));
             return;
         }
         chat.failures = 0;
-        for (seq, _) in chat.waiting.drain(..batch.envelopes.len()) {
+        for (seq, _) in chat.pending.drain(..batch.envelopes.len()) {
             self.unfinished.remove(&seq);
         }
-        if chat.waiting.is_empty() {
+        if chat.pending.is_empty() {
             self.chats.remove(&batch.chat);
         } else {
             self.ready.push_back(batch.chat);
@@ -175,7 +180,7 @@ impl Backlog {
     }
 
     /// Returns the cursor up to which all entries are finished.
-    pub(super) fn finished(&self) -> Cursor {
+    pub(super) fn finished_cursor(&self) -> Cursor {
         let seq = self.unfinished.first().map_or(self.end.seq, |seq| seq - 1);
         Cursor { seq, ..self.end }
     }
@@ -222,7 +227,7 @@ mod tests {
         backlog
     }
 
-    fn text(from: &str, group: &str, seq: u64) -> Envelope {
+    fn text_message(from: &str, group: &str, seq: u64) -> Envelope {
         Envelope {
             from: from.to_owned(),
             group: group.to_owned(),
@@ -236,18 +241,19 @@ mod tests {
     }
 
     #[test]
-    fn the_groups_of_one_sender_leave_room_for_other_senders() {
-        let groups = (0..2 * CALLS_MAX).map(|number| text("eve", &format!("group.{number}"), 1));
-        let mut backlog = backlog_of(groups.chain([text("ann", "", 1)]));
+    fn one_senders_groups_do_not_starve_other_senders() {
+        let groups =
+            (0..2 * CALLS_MAX).map(|number| text_message("eve", &format!("group.{number}"), 1));
+        let mut backlog = backlog_of(groups.chain([text_message("ann", "", 1)]));
         let calls = std::iter::from_fn(|| backlog.start(Instant::now()));
         let chats: Vec<_> = calls.map(|batch| batch.chat).collect();
         assert_eq!(chats, ["group.0", "group.1", "ann"]);
     }
 
     #[test]
-    fn edited_and_deleted_texts_leave_the_backlog() {
+    fn redacts_edited_and_deleted_messages() {
         for (group, first_seq) in [("", 1), ("group.team", 71)] {
-            let message = |offset: u64| text("ann", group, first_seq + offset);
+            let message = |offset: u64| text_message("ann", group, first_seq + offset);
             let change = |offset, relation: Relation| Envelope {
                 relates_to: Some(Box::new(Reference {
                     relation: relation.into(),
@@ -267,25 +273,25 @@ mod tests {
     }
 
     #[test]
-    fn the_cursor_waits_for_a_stuck_chat_and_other_chats_do_not() {
+    fn stuck_chat_blocks_cursor_but_not_other_chats() {
         let now = Instant::now();
         let mut backlog = backlog(["bob", "ann", "bob", "ann"].map(str::to_owned));
         let (bob, ann) = (backlog.start(now).unwrap(), backlog.start(now).unwrap());
         assert!(backlog.start(now).is_none());
         backlog.finish(ann, false, now);
         backlog.finish(bob, true, now);
-        assert_eq!(backlog.finished().seq, 1);
+        assert_eq!(backlog.finished_cursor().seq, 1);
         assert_eq!(backlog.take_read_marks(1).len(), 1);
         assert!(backlog.start(now).is_none());
-        let ann = backlog.start(now + RETRY_PAUSE).unwrap();
+        let ann = backlog.start(now + RETRY_DELAY).unwrap();
         backlog.finish(ann, true, now);
-        assert_eq!(backlog.finished().seq, 4);
+        assert_eq!(backlog.finished_cursor().seq, 4);
         assert_eq!(backlog.take_read_marks(4).len(), 2);
         assert!(backlog.is_empty());
     }
 
     #[test]
-    fn failing_chats_take_half_of_the_calls_at_most() {
+    fn failing_chats_use_at_most_half_of_calls() {
         let now = Instant::now();
         let mut backlog = backlog((0..2 * CALLS_MAX).map(|number| number.to_string()));
         let first: Vec<_> = std::iter::from_fn(|| backlog.start(now)).collect();
@@ -296,7 +302,7 @@ mod tests {
         while let Some(fresh) = backlog.start(now) {
             backlog.finish(fresh, true, now);
         }
-        let retries = std::iter::from_fn(|| backlog.start(now + RETRY_PAUSE));
+        let retries = std::iter::from_fn(|| backlog.start(now + RETRY_DELAY));
         assert_eq!(retries.count(), RETRIES_MAX);
     }
 }

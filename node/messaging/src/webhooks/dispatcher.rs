@@ -28,46 +28,46 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::backlog::Backlog;
-use super::local_session::Line;
+use super::local_session::LocalSession;
 use super::payload::{Batch, Reply};
-use super::ssrf_guard::{Clients, check_url};
-use crate::jobs::egress_proxy::Egress;
-use crate::jobs::{Attempt, Service, http_client};
+use super::ssrf_guard::{WebhookClients, check_url};
+use crate::jobs::egress_proxy::EgressProxy;
+use crate::jobs::{AttemptOutcome, JobHandler, http_client};
 use crate::session::{LOCAL_WINDOW_MAX, Sessions};
 
 /// Bytes of a webhook's answer. A larger one counts as a failure.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Time limit for a call of a webhook, with its replies.
-const CALL_MAX: Duration = Duration::from_secs(45);
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time for which one attempt watches a delivery, and holds a place of its worker.
-const WATCH_FOR: Duration = Duration::from_secs(5);
+const WATCH_DURATION: Duration = Duration::from_secs(5);
 /// Time limit for the first entries. None come if another node has acknowledged them meanwhile.
-const ENTRIES_WITHIN: Duration = Duration::from_secs(5);
+const FIRST_ENTRIES_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the replies of one call wait for the rates of groups. Any user can make a reply
 /// expensive, by adding the service to a large group, and the cursor would wait behind it.
-const GROUPS_WAIT_MAX: Duration = Duration::from_secs(5);
+const GROUP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Pause after a delivery has lost its session. It doubles with each attempt, three times.
-const RESTART_PAUSE_MS: u64 = 1_000;
+const RESTART_DELAY_MS: u64 = 1_000;
 
 /// Calls the webhooks of the services whose shards this node leads.
 #[derive(Clone)]
 pub struct Webhooks {
-    caller: Arc<Caller>,
+    dispatcher: Arc<Dispatcher>,
     /// The deliveries that no attempt watches at the moment, by service.
     deliveries: Arc<Mutex<HashMap<String, AbortOnDropHandle<anyhow::Result<()>>>>>,
     /// The metric label of this worker's attempts.
-    attempts: &'static str,
+    metric_label: &'static str,
 }
 
-struct Caller {
+struct Dispatcher {
     sessions: Arc<Sessions>,
-    clients: Clients,
+    clients: WebhookClients,
 }
 
 /// The service no longer has a webhook.
 #[derive(Debug, thiserror::Error)]
 #[error("the webhook was removed")]
-struct Removed;
+struct WebhookRemoved;
 
 impl Webhooks {
     /// Returns one handle for each worker, by metric label. They share their deliveries.
@@ -77,17 +77,17 @@ impl Webhooks {
         for result in ["done", "retried"] {
             metrics::WEBHOOK_CALLS.of(result).increment(0);
         }
-        let clients = Clients::new(Egress::from_env());
-        let (caller, deliveries) = (Arc::new(Caller { sessions, clients }), Arc::default());
-        labels.map(|attempts| Self {
-            caller: Arc::clone(&caller),
+        let clients = WebhookClients::new(EgressProxy::from_env());
+        let (dispatcher, deliveries) = (Arc::new(Dispatcher { sessions, clients }), Arc::default());
+        labels.map(|metric_label| Self {
+            dispatcher: Arc::clone(&dispatcher),
             deliveries: Arc::clone(&deliveries),
-            attempts,
+            metric_label,
         })
     }
 }
 
-impl Caller {
+impl Dispatcher {
     /// Serves the queue of a service until it is empty. Fails if the session ends.
     async fn deliver(self: Arc<Self>, name: String) -> anyhow::Result<()> {
         let service = UserId::parse(&name)?;
@@ -96,45 +96,45 @@ impl Caller {
             window_bytes: LOCAL_WINDOW_MAX.1,
             ..Attach::default()
         };
-        let line = Line::open(&self.sessions, &service, Some(attach)).await;
-        let mut line = line.map_err(rejected)?;
+        let session = LocalSession::open(&self.sessions, &service, Some(attach)).await;
+        let mut session = session.map_err(to_anyhow)?;
         let (mut calls, mut marks) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut backlog, mut acked_seq, mut is_acking) = (Backlog::default(), 0, false);
-        let mut entries_by = Some(Instant::now() + ENTRIES_WITHIN);
-        while entries_by.is_some() || is_acking || !backlog.is_empty() || !marks.is_empty() {
+        let mut entries_deadline = Some(Instant::now() + FIRST_ENTRIES_TIMEOUT);
+        while entries_deadline.is_some() || is_acking || !backlog.is_empty() || !marks.is_empty() {
             tokio::select! {
-                frame = line.next() => match frame.map_err(rejected)? {
+                frame = session.next_frame() => match frame.map_err(to_anyhow)? {
                     Frame::Entries(entries) => {
-                        entries_by = None;
+                        entries_deadline = None;
                         backlog.add(entries);
                     }
                     Frame::Ack(response) => {
-                        response.error.map_or(Ok(()), Err).map_err(rejected)?;
+                        response.error.map_or(Ok(()), Err).map_err(to_anyhow)?;
                         is_acking = false;
                         marks.push(self.mark_read(&service, backlog.take_read_marks(acked_seq)));
                     }
                     _ => {}
                 },
                 Some((batch, result)) = calls.next() => {
-                    backlog.finish(batch, has_succeeded(&service, result)?, Instant::now());
+                    backlog.finish(batch, record_result(&service, result)?, Instant::now());
                 }
                 Some(()) = marks.next() => {}
-                () = until(entries_by.or(backlog.retry_at())) => entries_by = None,
+                () = sleep_until_or_forever(entries_deadline.or(backlog.retry_at())) => entries_deadline = None,
             }
             while let Some(batch) = backlog.start(Instant::now()) {
-                calls.push(self.handle(&service, batch));
+                calls.push(self.deliver_batch(&service, batch));
             }
-            let finished = backlog.finished();
+            let finished = backlog.finished_cursor();
             if !is_acking && finished.seq > acked_seq {
                 (acked_seq, is_acking) = (finished.seq, true);
-                line.acknowledge(finished).await;
+                session.acknowledge(finished).await;
             }
         }
         Ok(())
     }
 
-    async fn handle(&self, service: &UserId, batch: Batch) -> (Batch, anyhow::Result<()>) {
-        let result = timeout(CALL_MAX, self.call_and_reply(service, &batch)).await;
+    async fn deliver_batch(&self, service: &UserId, batch: Batch) -> (Batch, anyhow::Result<()>) {
+        let result = timeout(CALL_TIMEOUT, self.call_and_reply(service, &batch)).await;
         (batch, result.context("the call took too long").flatten())
     }
 
@@ -143,14 +143,14 @@ impl Caller {
         if messages.is_empty() {
             return Ok(());
         }
-        let call = json!({"service": service.as_str(), "messages": messages});
-        let (replies, mut failed) = batch.replies(&self.call(service, &call).await?);
+        let body = json!({"service": service.as_str(), "messages": messages});
+        let (replies, mut failed) = batch.replies(&self.call(service, &body).await?);
         if !replies.is_empty() {
-            let line = Line::open(&self.sessions, service, None).await;
-            let (mut line, mut patience) = (line.map_err(rejected)?, GROUPS_WAIT_MAX);
+            let session = LocalSession::open(&self.sessions, service, None).await;
+            let (mut session, mut wait_budget) = (session.map_err(to_anyhow)?, GROUP_WAIT_MAX);
             for reply in &replies {
-                let is_sent = send(&mut line, reply, &mut patience).await;
-                failed += usize::from(!is_sent.map_err(rejected)?);
+                let is_sent = send_reply(&mut session, reply, &mut wait_budget).await;
+                failed += usize::from(!is_sent.map_err(to_anyhow)?);
             }
         }
         if failed > 0 {
@@ -175,71 +175,76 @@ impl Caller {
     /// Returns the program's answer if its status is 2xx.
     async fn call(&self, service: &UserId, body: &Value) -> anyhow::Result<Vec<u8>> {
         let context = &self.sessions.router.context;
-        let known = self
+        let config = self
             .sessions
             .accounts
             .service(service)
             .await
-            .map_err(rejected)?;
-        let webhook = known.service.and_then(|service| service.webhook);
-        let url = webhook.ok_or(Removed)?.url;
-        let reach = check_url(&context.config.app, &url).map_err(|why| anyhow!(why))?;
-        let call = self.clients.get(reach)?.post(url);
-        let call = http_client::signed(call, &known.webhook_secret, (context.wall)() / 1000, body);
-        let call = call.build().map_err(reqwest::Error::without_url)?;
+            .map_err(to_anyhow)?;
+        let webhook = config.service.and_then(|service| service.webhook);
+        let url = webhook.ok_or(WebhookRemoved)?.url;
+        let scope = check_url(&context.config.app, &url).map_err(|reason| anyhow!(reason))?;
+        let request = self.clients.get(scope)?.post(url);
+        let request = http_client::sign_request(
+            request,
+            &config.webhook_secret,
+            (context.wall_clock)() / 1000,
+            body,
+        );
+        let request = request.build().map_err(reqwest::Error::without_url)?;
         let exchange = async {
-            let response = self.clients.send(reach, call).await?;
+            let response = self.clients.send(scope, request).await?;
             let status = response.status();
             ensure!(status.is_success(), "the program has answered {status}");
-            let response = http_client::body(response, ANSWER_BYTES_MAX).await?;
+            let response = http_client::read_body(response, RESPONSE_BYTES_MAX).await?;
             response.context("the program's answer has more than 1 MiB")
         };
-        let response = timeout(http_client::ANSWER_TIMEOUT, exchange).await;
+        let response = timeout(http_client::REQUEST_TIMEOUT, exchange).await;
         response.context("the call timed out")?
     }
 }
 
-impl Service for Webhooks {
-    async fn attempt(&self, job: &ExternalJob) -> Attempt {
+impl JobHandler for Webhooks {
+    async fn attempt(&self, job: &ExternalJob) -> AttemptOutcome {
         let Some(job::Job::CallWebhook(service)) = &job.job.job else {
-            return Attempt::Ended;
+            return AttemptOutcome::Finished;
         };
         // A first attempt follows a change of the webhook, so no chat waits for its retry any more.
         let running = self.deliveries.lock().remove(service);
         let mut delivery = running.filter(|_| job.job.failures > 0).unwrap_or_else(|| {
-            let delivery = Arc::clone(&self.caller).deliver(service.clone());
+            let delivery = Arc::clone(&self.dispatcher).deliver(service.clone());
             AbortOnDropHandle::new(tokio::spawn(delivery))
         });
-        let pause_ms = match timeout(WATCH_FOR, &mut delivery).await {
+        let delay_ms = match timeout(WATCH_DURATION, &mut delivery).await {
             Err(_) => {
                 self.deliveries.lock().insert(service.clone(), delivery);
                 0
             }
-            Ok(ended) => match ended.context("the delivery was stopped").flatten() {
-                Ok(()) => return Attempt::Ended,
+            Ok(result) => match result.context("the delivery was stopped").flatten() {
+                Ok(()) => return AttemptOutcome::Finished,
                 Err(error) => {
                     log_failure(service, &error);
-                    RESTART_PAUSE_MS << job.job.failures.min(3)
+                    RESTART_DELAY_MS << job.job.failures.min(3)
                 }
             },
         };
         // Shard time may be ahead of the wall clock.
-        let now_ms = (self.caller.sessions.router.context.wall)().max(job.id.due_ms);
-        Attempt::Again(now_ms.saturating_add(pause_ms + 1))
+        let now_ms = (self.dispatcher.sessions.router.context.wall_clock)().max(job.id.due_ms);
+        AttemptOutcome::RetryAt(now_ms.saturating_add(delay_ms + 1))
     }
 
-    fn measure(&self, working: usize) {
-        metrics::CALLING_WEBHOOKS
-            .of(self.attempts)
-            .set(working as f64);
+    fn record_in_progress(&self, count: usize) {
+        metrics::OPEN_WEBHOOK_CALLS
+            .of(self.metric_label)
+            .set(count as f64);
     }
 }
 
 /// Counts the result of a call. Fails if no further call can succeed.
-fn has_succeeded(service: &UserId, result: anyhow::Result<()>) -> anyhow::Result<bool> {
+fn record_result(service: &UserId, result: anyhow::Result<()>) -> anyhow::Result<bool> {
     match &result {
         Ok(()) => metrics::WEBHOOK_CALLS.of("done").increment(1),
-        Err(error) if error.is::<Removed>() => return Err(Removed.into()),
+        Err(error) if error.is::<WebhookRemoved>() => return Err(WebhookRemoved.into()),
         Err(error) => log_failure(service.as_str(), error),
     }
     Ok(result.is_ok())
@@ -248,44 +253,48 @@ fn has_succeeded(service: &UserId, result: anyhow::Result<()>) -> anyhow::Result
 fn log_failure(service: &str, error: &anyhow::Error) {
     static FAILURES: Throttle = Throttle::new();
     metrics::WEBHOOK_CALLS.of("retried").increment(1);
-    if let Some(times) = FAILURES.count() {
+    if let Some(times) = FAILURES.record() {
         let error = format!("{error:#}");
         tracing::warn!(service, times, error, "a webhook is called again later");
     }
 }
 
 /// Waits until this time, or forever.
-async fn until(at: Option<Instant>) {
-    match at {
-        Some(at) => sleep_until(at).await,
+async fn sleep_until_or_forever(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
 /// Sends a reply, and waits while the service is over its rate. False if the reply is rejected for good, or if it is for a group and
 /// would wait for longer than the `patience` that is left.
-async fn send(line: &mut Line, reply: &Reply, patience: &mut Duration) -> Result<bool, Error> {
+async fn send_reply(
+    session: &mut LocalSession,
+    reply: &Reply,
+    wait_budget: &mut Duration,
+) -> Result<bool, Error> {
     loop {
-        match line.send(&reply.to, &reply.id, &reply.text, 0).await {
+        match session.send(&reply.to, &reply.id, &reply.text, 0).await {
             Ok(_) => return Ok(true),
             Err(error) if error.code() == Code::Overloaded && error.retry_after_ms > 0 => {
                 let wait = Duration::from_millis(error.retry_after_ms);
                 if UserId::is_group(reply.to.as_str()) {
-                    let Some(left) = patience.checked_sub(wait) else {
+                    let Some(remaining) = wait_budget.checked_sub(wait) else {
                         return Ok(false);
                     };
-                    *patience = left;
+                    *wait_budget = remaining;
                 }
                 sleep(wait).await;
             }
-            Err(error) if error.retryable || ends_session(error.code()) => return Err(error),
+            Err(error) if error.retryable || is_session_error(error.code()) => return Err(error),
             Err(_) => return Ok(false),
         }
     }
 }
 
 /// Whether a final rejection is about the session, and says nothing about a message.
-fn ends_session(code: Code) -> bool {
+fn is_session_error(code: Code) -> bool {
     use Code::{BadCursor, Displaced, Internal, Suspended, Unauthenticated};
     matches!(
         code,
@@ -293,6 +302,6 @@ fn ends_session(code: Code) -> bool {
     )
 }
 
-fn rejected(error: Error) -> anyhow::Error {
+fn to_anyhow(error: Error) -> anyhow::Error {
     anyhow!("{}: {}", error.code().as_str_name(), error.message)
 }

@@ -14,27 +14,27 @@ use roost_proto::v1::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::session::{Broken, Frames, Sessions};
+use crate::session::{FrameReadError, Frames, Sessions};
 
 /// A session that does one thing at a time. It ends when it is dropped. Each method fails with the reason if the session has ended.
-pub struct Line {
-    said: mpsc::Sender<Result<ClientFrame, Broken>>,
-    heard: Frames,
+pub struct LocalSession {
+    tx: mpsc::Sender<Result<ClientFrame, FrameReadError>>,
+    rx: Frames,
     /// The server's time when the session began. Lines are short, so it is the sending time of all messages.
     opened_ms: u64,
 }
 
-impl Line {
+impl LocalSession {
     /// Logs in. With `attach` the session receives the queue of the service.
     pub async fn open(
         sessions: &Arc<Sessions>,
         service: &UserId,
         attach: Option<Attach>,
     ) -> Result<Self, Error> {
-        let (said, incoming) = mpsc::channel(1);
-        let mut line = Self {
-            said,
-            heard: sessions.spawn(ReceiverStream::new(incoming), Connection::default()),
+        let (tx, incoming) = mpsc::channel(1);
+        let mut session = Self {
+            tx,
+            rx: sessions.spawn(ReceiverStream::new(incoming), Connection::default()),
             opened_ms: 0,
         };
         let credential = sessions.accounts.service_credential(service);
@@ -44,11 +44,11 @@ impl Line {
             attach,
             ..Hello::default()
         };
-        line.say(In::Hello(hello)).await;
+        session.send_frame(In::Hello(hello)).await;
         loop {
-            if let Out::Welcome(welcome) = line.next().await? {
-                line.opened_ms = welcome.server_time_ms;
-                return Ok(line);
+            if let Out::Welcome(welcome) = session.next_frame().await? {
+                session.opened_ms = welcome.server_time_ms;
+                return Ok(session);
             }
         }
     }
@@ -71,19 +71,19 @@ impl Line {
             ttl_ms,
             ..Send::default()
         };
-        self.ask(to, id, send).await
+        self.request(to, id, send).await
     }
 
     /// The status of a message that the service has sent.
     pub async fn status(&mut self, to: &UserId, id: &str) -> Result<SendResponse, Error> {
-        let question = Send {
+        let query = Send {
             status_of: Some(Cursor::default()),
             ..Send::default()
         };
-        let status = self.ask(to, id, question).await;
+        let status = self.request(to, id, query).await;
         status.map_err(|error| match error.code() {
             Code::IdTooOld => {
-                client_errors::last(Code::NotFound, "no message with this id is remembered")
+                client_errors::permanent(Code::NotFound, "no message with this id is remembered")
             }
             _ => error,
         })
@@ -92,34 +92,36 @@ impl Line {
     /// Acknowledges entries. The answer is one of the next frames.
     pub(super) async fn acknowledge(&self, cursor: Cursor) {
         let cursor = Some(cursor);
-        self.say(In::Ack(Ack { cursor })).await;
+        self.send_frame(In::Ack(Ack { cursor })).await;
     }
 
-    async fn ask(&mut self, to: &UserId, id: &str, send: Send) -> Result<SendResponse, Error> {
+    async fn request(&mut self, to: &UserId, id: &str, send: Send) -> Result<SendResponse, Error> {
         let (id, to) = (id.to_owned(), to.to_string());
-        self.say(In::Send(Send { id, to, ..send })).await;
+        self.send_frame(In::Send(Send { id, to, ..send })).await;
         loop {
-            if let Out::Send(mut response) = self.next().await? {
+            if let Out::Send(mut response) = self.next_frame().await? {
                 return response.error.take().map_or(Ok(response), Err);
             }
         }
     }
 
-    async fn say(&self, frame: In) {
+    async fn send_frame(&self, frame: In) {
         // If the session has ended, its last frame says why.
-        drop(self.said.send(Ok(ClientFrame { frame: Some(frame) })).await);
+        drop(self.tx.send(Ok(ClientFrame { frame: Some(frame) })).await);
     }
 
     /// The next frame. Receipts are acknowledged, because programs ask for the status of their messages.
-    pub(super) async fn next(&mut self) -> Result<Out, Error> {
-        let ended = || client_errors::retryable(Code::Unavailable, "the session has ended", 0);
-        let frame = self.heard.next().await.and_then(|frame| frame.frame);
-        match frame.ok_or_else(ended)? {
-            Out::Goodbye(goodbye) => Err(goodbye.error.unwrap_or_else(ended)),
+    pub(super) async fn next_frame(&mut self) -> Result<Out, Error> {
+        let session_ended =
+            || client_errors::retryable(Code::Unavailable, "the session has ended", 0);
+        let frame = self.rx.next().await.and_then(|frame| frame.frame);
+        match frame.ok_or_else(session_ended)? {
+            Out::Goodbye(goodbye) => Err(goodbye.error.unwrap_or_else(session_ended)),
             Out::Receipts(receipts) => {
                 let last = receipts.receipts.last();
                 let revision = last.map_or(receipts.missed_up_to, |last| last.revision);
-                self.say(In::ReceiptAck(ReceiptAck { revision })).await;
+                self.send_frame(In::ReceiptAck(ReceiptAck { revision }))
+                    .await;
                 Ok(Out::Receipts(receipts))
             }
             frame => Ok(frame),

@@ -12,5 +12,5 @@ mod proxy_tunnel;
 mod ssrf_guard;
 
 pub use dispatcher::Webhooks;
-pub use local_session::Line;
+pub use local_session::LocalSession;
 pub use ssrf_guard::check_url;

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use roost_base::app_ids;
 use roost_base::types::UserId;
-use roost_client::{file_of, text_of};
+use roost_client::{message_file, message_text};
 use roost_proto::v1::{Envelope, Relation};
 use roost_state::shard::message_id;
 use serde::Deserialize;
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 const REPLIES_MAX: usize = 500;
 
 /// The ids of replies begin like this.
-const REPLY: &str = "reply.";
+const REPLY_ID_PREFIX: &str = "reply.";
 
 /// The messages of one call, which are all in one chat.
 pub(super) struct Batch {
@@ -36,12 +36,12 @@ pub(super) struct Reply {
 
 /// Each reply is read by itself. A program that cuts a user's text within an emoji then loses only this one.
 #[derive(Deserialize)]
-struct WrittenAnswer {
+struct WebhookResponse {
     replies: Option<Vec<Box<RawValue>>>,
 }
 
 #[derive(Deserialize)]
-struct Written {
+struct RawReply {
     message: String,
     text: String,
 }
@@ -50,7 +50,9 @@ impl Batch {
     /// Returns the messages for the program, without texts that were withdrawn while they waited.
     pub(super) fn messages(&self) -> Vec<Value> {
         let messages = self.envelopes.iter().filter(|it| !it.is_redacted);
-        messages.filter_map(|it| message(id(it), it)).collect()
+        messages
+            .filter_map(|it| message_json(public_id(it), it))
+            .collect()
     }
 
     /// Returns the replies in a program's answer, and how many more are left out. An unreadable
@@ -60,32 +62,33 @@ impl Batch {
     pub(super) fn replies(&self, response: &[u8]) -> (Vec<Reply>, usize) {
         let text = String::from_utf8_lossy(response);
         let text = text.trim_start_matches('\u{feff}').trim();
-        let Ok(WrittenAnswer { replies }) = serde_json::from_str(text) else {
+        let Ok(WebhookResponse { replies }) = serde_json::from_str(text) else {
             let is_plain = text == "[]" || !text.contains(['{', '[', char::REPLACEMENT_CHARACTER]);
             return (Vec::new(), usize::from(!is_plain));
         };
-        let written = replies.unwrap_or_default();
-        let is_reply = |it: &&Envelope| UserId::is_service(&it.from) && it.id.starts_with(REPLY);
-        let asked = self.envelopes.iter().filter(|it| !is_reply(it));
-        let mut counts: HashMap<String, usize> = asked.map(|it| (id(it), 0)).collect();
-        let replies = written.iter().take(REPLIES_MAX).filter_map(|reply| {
-            let Written { message, text } = serde_json::from_str(reply.get()).ok()?;
+        let raw_replies = replies.unwrap_or_default();
+        let is_reply =
+            |it: &&Envelope| UserId::is_service(&it.from) && it.id.starts_with(REPLY_ID_PREFIX);
+        let repliable = self.envelopes.iter().filter(|it| !is_reply(it));
+        let mut counts: HashMap<String, usize> = repliable.map(|it| (public_id(it), 0)).collect();
+        let replies = raw_replies.iter().take(REPLIES_MAX).filter_map(|reply| {
+            let RawReply { message, text } = serde_json::from_str(reply.get()).ok()?;
             let count = counts.get_mut(&message)?;
             *count += 1;
             Some(Reply {
                 to: UserId::parse(&self.chat).ok()?,
-                id: format!("{REPLY}{message}.{count}"),
+                id: format!("{REPLY_ID_PREFIX}{message}.{count}"),
                 text,
             })
         });
         let replies: Vec<Reply> = replies.collect();
-        let malformed = written.len() - replies.len();
+        let malformed = raw_replies.len() - replies.len();
         (replies, malformed)
     }
 }
 
 /// Returns the id under which a webhook gets a message: 32 hexadecimal digits.
-fn id(envelope: &Envelope) -> String {
+fn public_id(envelope: &Envelope) -> String {
     hex(&message_id(envelope))
 }
 
@@ -103,18 +106,21 @@ pub(super) fn chat(envelope: &Envelope) -> &str {
 }
 
 /// `None` for a message that says nothing, such as a mark of an XMPP app.
-fn message(id: String, envelope: &Envelope) -> Option<Value> {
+fn message_json(id: String, envelope: &Envelope) -> Option<Value> {
     let mut message = json!({
         "id": id,
         "from": app_ids::address(&envelope.from),
         "chat": app_ids::address(chat(envelope)),
         "sent_at_ms": envelope.sent_at_ms,
     });
-    let file = file_of(envelope);
+    let file = message_file(envelope);
     let text = file.as_ref().map(|file| file.caption.as_str().into());
-    let text = text.or_else(|| text_of(envelope));
+    let text = text.or_else(|| message_text(envelope));
     let kind = match (
-        envelope.relates_to.as_ref().map(|about| about.relation()),
+        envelope
+            .relates_to
+            .as_ref()
+            .map(|reference| reference.relation()),
         &text,
     ) {
         (Some(Relation::Reaction), _) => "reaction",
@@ -127,10 +133,10 @@ fn message(id: String, envelope: &Envelope) -> Option<Value> {
     };
     message["kind"] = kind.into();
     message["text"] = text.as_deref().unwrap_or_default().into();
-    if let Some(about) = &envelope.relates_to {
+    if let Some(reference) = &envelope.relates_to {
         let (from, seq) = (
-            app_ids::address(&about.author),
-            about.message_ref.unwrap_or_default().seq,
+            app_ids::address(&reference.author),
+            reference.message_ref.unwrap_or_default().seq,
         );
         let id = Some(hex(&envelope.relates_to_id)).filter(|id| !id.is_empty());
         message["relates_to"] = json!({"id": id, "from": from, "seq": seq});
@@ -165,11 +171,11 @@ mod tests {
     }
 
     fn id_at(index: usize) -> String {
-        id(&batch().envelopes[index])
+        public_id(&batch().envelopes[index])
     }
 
     #[test]
-    fn a_message_that_is_resent_after_a_restore_keeps_its_id() {
+    fn message_resent_after_restore_keeps_its_id() {
         let mut restored = batch();
         let (incarnation, seq) = (1, 1 << 40);
         restored.envelopes[0].message_ref = Some(Cursor { incarnation, seq });
@@ -179,29 +185,30 @@ mod tests {
     }
 
     #[test]
-    fn a_program_gets_messages_with_the_ids_of_its_app() {
+    fn payload_uses_app_ids() {
         let message = |id, from| json!({"id": id, "from": from, "chat": "group:team", "sent_at_ms": 0, "kind": "text", "text": "Hello"});
-        let wanted = [
+        let expected = [
             message(id_at(0), "user:Ann"),
             message(id_at(1), "+4915100000001"),
         ];
-        assert_eq!(batch().messages(), wanted);
+        assert_eq!(batch().messages(), expected);
     }
 
     #[test]
-    fn a_reply_goes_to_the_chat_of_its_message_under_an_id_that_repeats() {
-        let written = [id_at(1), id_at(0), id_at(1), "other".into()]
+    fn reply_targets_message_chat_with_deterministic_id() {
+        let raw_replies = [id_at(1), id_at(0), id_at(1), "other".into()]
             .map(|id| json!({"message": id, "text": "Hi"}));
-        let response = format!("\u{feff}{}", json!({"replies": written}));
+        let response = format!("\u{feff}{}", json!({"replies": raw_replies}));
         let (replies, malformed) = batch().replies(response.as_bytes());
         assert!(replies.iter().all(|it| it.to.as_str() == "group.app.team"));
         let ids: Vec<_> = replies.into_iter().map(|it| it.id).collect();
-        let wanted = [(1, 1), (0, 1), (1, 2)].map(|(at, n)| format!("reply.{}.{n}", id_at(at)));
-        assert_eq!((ids, malformed), (wanted.to_vec(), 1));
+        let expected =
+            [(1, 1), (0, 1), (1, 2)].map(|(index, n)| format!("reply.{}.{n}", id_at(index)));
+        assert_eq!((ids, malformed), (expected.to_vec(), 1));
     }
 
     #[test]
-    fn an_unreadable_answer_is_counted() {
+    fn counts_malformed_response() {
         for response in ["", "OK", "[]", "{}"] {
             assert_eq!(batch().replies(response.as_bytes()), (Vec::new(), 0));
         }
@@ -218,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn half_an_emoji_in_one_reply_costs_no_other() {
+    fn lone_surrogate_drops_only_its_own_reply() {
         let response = r#"{"replies": [{"message": "FIRST", "text": "\ud83d"}, {"message": "LAST", "text": "Hi"}]}"#;
         let response = response
             .replace("FIRST", &id_at(0))
@@ -230,8 +237,8 @@ mod tests {
     }
 
     #[test]
-    fn programs_do_not_answer_each_other_for_ever() {
-        for (from, id, answered) in [
+    fn bots_do_not_reply_to_each_other_forever() {
+        for (from, id, expected_replies) in [
             ("bot", "reply.1-1.1", 0),
             ("bot", "order-17", 1),
             ("user.ann", "reply.1-1.1", 1),
@@ -239,9 +246,10 @@ mod tests {
             let mut batch = batch();
             let envelope = &mut batch.envelopes[1];
             (envelope.from, envelope.id) = (from.into(), id.into());
-            let response = json!({"replies": [{"message": super::id(envelope), "text": "Hi"}]});
+            let response =
+                json!({"replies": [{"message": super::public_id(envelope), "text": "Hi"}]});
             let (replies, _) = batch.replies(response.to_string().as_bytes());
-            assert_eq!(replies.len(), answered, "{from} {id}");
+            assert_eq!(replies.len(), expected_replies, "{from} {id}");
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::jobs::http_client;
 
 /// Returns a TLS client that trusts `roots`.
 pub(super) fn connector(roots: RootCertStore) -> Result<TlsConnector, rustls::Error> {
-    let config = ClientConfig::builder_with_provider(roost_client::wire::provider())
+    let config = ClientConfig::builder_with_provider(roost_client::wire::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
@@ -45,7 +45,9 @@ pub(super) async fn send(
     let url = request.url().clone();
     let host = url.host_str().context("the URL has no host")?;
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-    let stream = tls.connect(name, open(proxy, addresses).await?).await?;
+    let stream = tls
+        .connect(name, open_tunnel(proxy, addresses).await?)
+        .await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
 
@@ -59,21 +61,21 @@ pub(super) async fn send(
     Ok(sender.send_request(request).await?.map(Body::wrap).into())
 }
 
-async fn open(proxy: &Intercept, addresses: &[SocketAddr]) -> anyhow::Result<TcpStream> {
+async fn open_tunnel(proxy: &Intercept, addresses: &[SocketAddr]) -> anyhow::Result<TcpStream> {
     let mut tunnel = Tunnel::new(proxy.uri().clone(), HttpConnector::new());
     if let Some(credentials) = proxy.basic_auth() {
         tunnel = tunnel.with_auth(credentials.clone());
     }
-    let mut failure = anyhow!("the host has no address");
+    let mut last_error = anyhow!("the host has no address");
     for address in addresses {
         let target = format!("https://{address}").parse()?;
         match timeout(http_client::CONNECT_TIMEOUT, tunnel.call(target)).await {
             Ok(Ok(stream)) => return Ok(stream.into_inner()),
-            Ok(Err(error)) => failure = error.into(),
-            Err(elapsed) => failure = elapsed.into(),
+            Ok(Err(error)) => last_error = error.into(),
+            Err(elapsed) => last_error = elapsed.into(),
         }
     }
-    Err(failure.context("cannot connect through HTTPS_PROXY"))
+    Err(last_error.context("cannot connect through HTTPS_PROXY"))
 }
 
 #[cfg(test)]
@@ -99,10 +101,10 @@ mod tests {
 
     /// Method: the test plays both the proxy and, inside the tunnel, the webhook.
     #[tokio::test]
-    async fn the_proxy_gets_the_checked_address_and_the_webhook_its_name() {
+    async fn proxy_gets_validated_address_and_webhook_gets_host_name() {
         let identity = rcgen::generate_simple_self_signed(["bot.invalid".to_owned()]).unwrap();
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let server = ServerConfig::builder_with_provider(roost_client::wire::provider())
+        let server = ServerConfig::builder_with_provider(roost_client::wire::crypto_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
@@ -113,7 +115,7 @@ mod tests {
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy = format!("http://ann:secret@{}", listener.local_addr().unwrap());
-        let serving = async {
+        let server_side = async {
             let (mut unreachable, _) = listener.accept().await.unwrap();
             read_until(&mut unreachable, "\r\n\r\n").await;
             unreachable
@@ -133,7 +135,7 @@ mod tests {
             stream.flush().await.unwrap();
             (connect, request)
         };
-        let calling = async {
+        let client_side = async {
             let url = "https://bot.invalid:8443/roost?a=b";
             let proxy = Matcher::builder()
                 .https(proxy)
@@ -146,7 +148,7 @@ mod tests {
             let response = send(&proxy, &addresses, &tls, request).await.unwrap();
             response.text().await.unwrap()
         };
-        let ((connect, request), response) = tokio::join!(serving, calling);
+        let ((connect, request), response) = tokio::join!(server_side, client_side);
         assert!(connect.starts_with("CONNECT 192.0.2.1:8443 "), "{connect}");
         assert!(connect.contains("Proxy-Authorization: Basic"), "{connect}");
         assert!(

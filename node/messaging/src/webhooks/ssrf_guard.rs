@@ -19,27 +19,27 @@ use tokio::sync::OnceCell;
 use tokio_rustls::TlsConnector;
 
 use super::proxy_tunnel;
-use crate::jobs::egress_proxy::Egress;
+use crate::jobs::egress_proxy::EgressProxy;
 use crate::jobs::http_client;
 use crate::limiter::is_public;
 
 /// Bytes of the URL of a webhook.
 const URL_BYTES_MAX: usize = 2048;
 
-const PRIVATE: &str =
+const PRIVATE_HOST_ERROR: &str =
     "a webhook needs https:// and a public address, unless app.private_hosts names its host";
 
 /// How a webhook is called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reach {
+pub enum HostScope {
     Public,
     Private { is_encrypted: bool },
 }
 
 /// The HTTP clients for webhooks. Each is made when it is first needed, because a system may have no certificate authorities.
-pub(super) struct Clients {
-    clients: Mutex<HashMap<Reach, Client>>,
-    egress: Egress,
+pub(super) struct WebhookClients {
+    clients: Mutex<HashMap<HostScope, Client>>,
+    egress: EgressProxy,
     tunnel_tls: OnceCell<TlsConnector>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Clients {
 ///
 /// # Errors
 /// The reason, for the administrator.
-pub fn check_url(app: &App, text: &str) -> Result<Reach, &'static str> {
+pub fn check_url(app: &App, text: &str) -> Result<HostScope, &'static str> {
     let url = Url::parse(text)
         .ok()
         .filter(|_| text.len() <= URL_BYTES_MAX);
@@ -56,18 +56,18 @@ pub fn check_url(app: &App, text: &str) -> Result<Reach, &'static str> {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let is_encrypted = url.scheme() == "https";
     if app.private_hosts.iter().any(|allowed| allowed == host) {
-        return Ok(Reach::Private { is_encrypted });
+        return Ok(HostScope::Private { is_encrypted });
     }
     let is_private = host
         .parse()
         .is_ok_and(|address: IpAddr| !is_public(address));
     (is_encrypted && !is_private)
-        .then_some(Reach::Public)
-        .ok_or(PRIVATE)
+        .then_some(HostScope::Public)
+        .ok_or(PRIVATE_HOST_ERROR)
 }
 
-impl Clients {
-    pub(super) fn new(egress: Egress) -> Self {
+impl WebhookClients {
+    pub(super) fn new(egress: EgressProxy) -> Self {
         Self {
             clients: Mutex::default(),
             egress,
@@ -76,14 +76,18 @@ impl Clients {
     }
 
     /// Sends a request to a URL for which [`check_url`] has returned `reach`.
-    pub(super) async fn send(&self, reach: Reach, request: Request) -> anyhow::Result<Response> {
+    pub(super) async fn send(
+        &self,
+        scope: HostScope,
+        request: Request,
+    ) -> anyhow::Result<Response> {
         let url = request.url();
-        let proxy = match reach {
-            Reach::Public => self.egress.proxy_for(&url.as_str().parse()?),
-            Reach::Private { .. } => None,
+        let proxy = match scope {
+            HostScope::Public => self.egress.proxy_for(&url.as_str().parse()?),
+            HostScope::Private { .. } => None,
         };
         let Some(proxy) = proxy else {
-            let response = self.get(reach)?.execute(request).await;
+            let response = self.get(scope)?.execute(request).await;
             return Ok(response.map_err(reqwest::Error::without_url)?);
         };
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
@@ -96,26 +100,26 @@ impl Clients {
         proxy_tunnel::send(&proxy, &addresses, tls.await?, request).await
     }
 
-    pub(super) fn get(&self, reach: Reach) -> reqwest::Result<Client> {
-        if let Some(client) = self.clients.lock().get(&reach) {
+    pub(super) fn get(&self, scope: HostScope) -> reqwest::Result<Client> {
+        if let Some(client) = self.clients.lock().get(&scope) {
             return Ok(client.clone());
         }
-        let client = match reach {
-            Reach::Public => http_client::builder()
-                .dns_resolver(Arc::new(PublicOnly))
+        let client = match scope {
+            HostScope::Public => http_client::builder()
+                .dns_resolver(Arc::new(PublicOnlyResolver))
                 .build(),
-            Reach::Private { is_encrypted: true } => http_client::client("https:"),
-            Reach::Private { .. } => http_client::client("http:"),
+            HostScope::Private { is_encrypted: true } => http_client::client("https:"),
+            HostScope::Private { .. } => http_client::client("http:"),
         }?;
-        self.clients.lock().insert(reach, client.clone());
+        self.clients.lock().insert(scope, client.clone());
         Ok(client)
     }
 }
 
 /// Resolves names to their public addresses.
-struct PublicOnly;
+struct PublicOnlyResolver;
 
-impl Resolve for PublicOnly {
+impl Resolve for PublicOnlyResolver {
     fn resolve(&self, name: Name) -> Resolving {
         Box::pin(async move {
             let public = resolve_public(name.as_str(), 0).await?;
@@ -126,10 +130,10 @@ impl Resolve for PublicOnly {
 
 /// Returns the public addresses of `host`. Fails if it has none.
 async fn resolve_public(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let found = tokio::net::lookup_host((host, port)).await?;
-    let public: Vec<SocketAddr> = found.filter(|it| is_public(it.ip())).collect();
+    let resolved = tokio::net::lookup_host((host, port)).await?;
+    let public: Vec<SocketAddr> = resolved.filter(|it| is_public(it.ip())).collect();
     if public.is_empty() {
-        return Err(io::Error::other(PRIVATE));
+        return Err(io::Error::other(PRIVATE_HOST_ERROR));
     }
     Ok(public)
 }
@@ -139,16 +143,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_webhook_reaches_only_private_hosts_that_are_named() {
+    fn allows_only_listed_private_hosts() {
         let app = App {
             private_hosts: vec!["bots.internal".to_owned()],
             ..App::default()
         };
-        let reach = |url| check_url(&app, url).ok();
-        assert_eq!(reach("https://example.com/roost"), Some(Reach::Public));
+        let scope = |url| check_url(&app, url).ok();
+        assert_eq!(scope("https://example.com/roost"), Some(HostScope::Public));
         let is_encrypted = false;
-        let private = Some(Reach::Private { is_encrypted });
-        assert_eq!(reach("http://bots.internal:8080/"), private);
+        let private = Some(HostScope::Private { is_encrypted });
+        assert_eq!(scope("http://bots.internal:8080/"), private);
         for rejected in [
             "http://example.com/",
             "http://bots.internal@example.com/",
@@ -163,38 +167,38 @@ mod tests {
             "https://[64:ff9b::a00:1]/",
             "https://[fd00::1]/",
         ] {
-            assert_eq!(reach(rejected), None, "{rejected}");
+            assert_eq!(scope(rejected), None, "{rejected}");
         }
     }
 
     /// Method: the URL skips [`check_url`], so it stands for a name that resolves to its address.
     #[tokio::test]
-    async fn the_proxy_is_asked_only_for_public_addresses() {
+    async fn proxy_is_used_only_for_public_addresses() {
         let proxy = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await
             .expect("a port");
         let proxy_url = format!("http://{}", proxy.local_addr().expect("an address"));
         let variable = |name: &str| (name == "HTTPS_PROXY").then(|| proxy_url.clone());
-        let clients = Clients::new(Egress::from_variables(variable));
+        let clients = WebhookClients::new(EgressProxy::from_variables(variable));
         for (url, is_proxied) in [("https://10.0.0.1/", false), ("https://192.0.2.1/", true)] {
             let request = Request::new(reqwest::Method::POST, url.parse().expect("a URL"));
             tokio::select! {
                 _ = proxy.accept() => assert!(is_proxied, "{url}"),
-                result = clients.send(Reach::Public, request) => {
+                result = clients.send(HostScope::Public, request) => {
                     assert!(!is_proxied, "{url}: {result:?}");
-                    assert_eq!(result.expect_err("rejected").to_string(), PRIVATE);
+                    assert_eq!(result.expect_err("rejected").to_string(), PRIVATE_HOST_ERROR);
                 }
             }
         }
     }
 
     #[tokio::test]
-    async fn a_name_of_a_private_address_is_not_resolved() {
+    async fn resolver_rejects_private_addresses() {
         let name = "localhost".parse().expect("a name");
-        let rejected = PublicOnly.resolve(name).await.err();
+        let rejected = PublicOnlyResolver.resolve(name).await.err();
         assert_eq!(
             rejected.map(|error| error.to_string()),
-            Some(PRIVATE.into())
+            Some(PRIVATE_HOST_ERROR.into())
         );
     }
 }

@@ -25,7 +25,7 @@ const FRAME_BYTES_MAX: usize = 32 << 20;
 
 /// Lasting damage to an object, as opposed to an error of the disk or the network that may pass.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Damaged {
+pub(super) enum Corruption {
     #[error("it is missing")]
     Missing,
     #[error("it is truncated or damaged")]
@@ -77,9 +77,9 @@ impl Cipher {
 }
 
 /// Encrypts one object.
-pub(super) struct Sealer(Cipher);
+pub(super) struct Encryptor(Cipher);
 
-impl Sealer {
+impl Encryptor {
     /// Also returns the first bytes of the object.
     pub(super) fn new(key: &Key, name: &str) -> (Self, Bytes) {
         let salt: [u8; SALT_BYTES] = rand::random();
@@ -90,15 +90,15 @@ impl Sealer {
     }
 
     /// The next frame. An empty one ends the object.
-    pub(super) fn seal(&mut self, plain: &[u8]) -> Result<Bytes> {
+    pub(super) fn encrypt(&mut self, plaintext: &[u8]) -> Result<Bytes> {
         ensure!(
-            plain.len() <= FRAME_BYTES_MAX,
+            plaintext.len() <= FRAME_BYTES_MAX,
             "a chunk is too large for a backup"
         );
-        let mut frame = Vec::with_capacity(4 + plain.len() + TAG_BYTES);
-        frame.extend((plain.len() as u32).to_be_bytes());
-        frame.extend_from_slice(plain);
-        let nonce = self.0.next_nonce(plain.is_empty());
+        let mut frame = Vec::with_capacity(4 + plaintext.len() + TAG_BYTES);
+        frame.extend((plaintext.len() as u32).to_be_bytes());
+        frame.extend_from_slice(plaintext);
+        let nonce = self.0.next_nonce(plaintext.is_empty());
         let tag = self
             .0
             .0
@@ -109,17 +109,17 @@ impl Sealer {
 }
 
 /// Decrypts one object.
-pub(super) struct Opener<R> {
+pub(super) struct Decryptor<R> {
     cipher: Cipher,
     reader: R,
 }
 
-impl<R: AsyncRead + Unpin> Opener<R> {
+impl<R: AsyncRead + Unpin> Decryptor<R> {
     pub(super) async fn new(key: &Key, name: &str, mut reader: R) -> Result<Self> {
         let mut header = [0; MAGIC.len() + SALT_BYTES];
         reader.read_exact(&mut header).await.map_err(read_error)?;
         let (magic, salt) = header.split_at(MAGIC.len());
-        ensure!(magic == MAGIC, Damaged::Header);
+        ensure!(magic == MAGIC, Corruption::Header);
         let cipher = Cipher::new(key, salt, name);
         Ok(Self { cipher, reader })
     }
@@ -127,17 +127,17 @@ impl<R: AsyncRead + Unpin> Opener<R> {
     /// The next frame. `None` at the end of the object; only then is it known to be complete.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>> {
         let length = self.reader.read_u32().await.map_err(read_error)? as usize;
-        ensure!(length <= FRAME_BYTES_MAX, Damaged::Length);
+        ensure!(length <= FRAME_BYTES_MAX, Corruption::Length);
         let mut frame = vec![0; length + TAG_BYTES];
         self.reader
             .read_exact(&mut frame)
             .await
             .map_err(read_error)?;
         let nonce = self.cipher.next_nonce(length == 0);
-        let opened = self.cipher.0.open_in_place(nonce, Aad::empty(), &mut frame);
-        opened.map_err(|_| Damaged::Content)?;
+        let decrypted = self.cipher.0.open_in_place(nonce, Aad::empty(), &mut frame);
+        decrypted.map_err(|_| Corruption::Content)?;
         if length == 0 {
-            ensure!(self.reader.read(&mut [0]).await? == 0, Damaged::Length);
+            ensure!(self.reader.read(&mut [0]).await? == 0, Corruption::Length);
             return Ok(None);
         }
         frame.truncate(length);
@@ -147,7 +147,7 @@ impl<R: AsyncRead + Unpin> Opener<R> {
 
 fn read_error(error: io::Error) -> anyhow::Error {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => Damaged::Length.into(),
+        io::ErrorKind::UnexpectedEof => Corruption::Length.into(),
         _ => anyhow::Error::new(error).context("it cannot be read"),
     }
 }
@@ -159,49 +159,55 @@ mod tests {
     const KEY: Key = Key([7; 32]);
 
     /// The header and the frames of an object.
-    fn sealed() -> Vec<Bytes> {
-        let (mut sealer, header) = Sealer::new(&KEY, "name");
-        let frames = ["one", "two", ""].map(|plain| sealer.seal(plain.as_bytes()).expect("small"));
+    fn encrypted_parts() -> Vec<Bytes> {
+        let (mut encryptor, header) = Encryptor::new(&KEY, "name");
+        let frames = ["one", "two", ""]
+            .map(|plaintext| encryptor.encrypt(plaintext.as_bytes()).expect("small"));
         std::iter::once(header).chain(frames).collect()
     }
 
-    async fn open(key: &Key, name: &str, object: &[u8]) -> Result<Vec<Bytes>> {
-        let (mut opener, mut frames) = (Opener::new(key, name, object).await?, Vec::new());
-        while let Some(frame) = opener.next().await? {
+    async fn decrypt(key: &Key, name: &str, object: &[u8]) -> Result<Vec<Bytes>> {
+        let (mut decryptor, mut frames) = (Decryptor::new(key, name, object).await?, Vec::new());
+        while let Some(frame) = decryptor.next().await? {
             frames.push(frame);
         }
         Ok(frames)
     }
 
     #[tokio::test]
-    async fn an_object_opens_only_with_its_key_and_name() {
-        let object = sealed().concat();
+    async fn decryption_requires_matching_key_and_name() {
+        let object = encrypted_parts().concat();
         assert_eq!(
-            open(&KEY, "name", &object).await.expect("whole"),
+            decrypt(&KEY, "name", &object).await.expect("whole"),
             ["one", "two"]
         );
         assert!(!object.windows(3).any(|bytes| bytes == b"one"));
-        assert!(open(&Key([8; 32]), "name", &object).await.is_err());
-        assert!(open(&KEY, "other", &object).await.is_err());
+        assert!(decrypt(&Key([8; 32]), "name", &object).await.is_err());
+        assert!(decrypt(&KEY, "other", &object).await.is_err());
     }
 
     #[tokio::test]
-    async fn every_flipped_bit_and_every_cut_is_found() {
-        let parts = sealed();
+    async fn detects_bit_flips_truncation_and_reordering() {
+        let parts = encrypted_parts();
         let object = parts.concat();
         let flipped = (0..object.len() * 8).map(|bit| {
             let mut flipped = object.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             flipped
         });
-        let cut = (0..object.len()).map(|end| object[..end].to_vec());
+        let truncated = (0..object.len()).map(|end| object[..end].to_vec());
         let orders: [&[usize]; 3] = [&[0, 2, 1, 3], &[0, 1, 3], &[0, 1, 2, 3, 3]];
-        let moved = orders.map(|order| order.iter().flat_map(|at| parts[*at].clone()).collect());
-        for damaged in flipped.chain(cut).chain(moved) {
-            let opened = open(&KEY, "name", &damaged).await;
+        let reordered = orders.map(|order| {
+            order
+                .iter()
+                .flat_map(|index| parts[*index].clone())
+                .collect()
+        });
+        for corrupt in flipped.chain(truncated).chain(reordered) {
+            let decrypted = decrypt(&KEY, "name", &corrupt).await;
             assert!(
-                opened.is_err_and(|error| error.is::<Damaged>()),
-                "{damaged:?}"
+                decrypted.is_err_and(|error| error.is::<Corruption>()),
+                "{corrupt:?}"
             );
         }
     }

@@ -19,20 +19,20 @@ use tokio::time::{Instant, sleep};
 
 use super::Repository;
 
-const FILE: &str = "lock";
+const LOCK_FILE: &str = "lock";
 const LEASES: &str = "locks";
 
 /// Maximum time that a command waits for another one to release the repository.
 const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// Time between two attempts to take the lock.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time between two renewals of a lease.
-const RENEW: Duration = Duration::from_secs(5);
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A lease that does not change for this long belongs to a command that has died.
-const STALE_AFTER: Duration = Duration::from_secs(60);
+const LEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const WAITING: &str = "waiting for another command to release the repository";
 const BUSY: &str = "another backup or prune is still using this repository; try again later";
@@ -41,15 +41,16 @@ const BUSY: &str = "another backup or prune is still using this repository; try 
 #[derive(Debug, Default)]
 pub struct Lock {
     /// When the lease was last renewed in time. `None` without a lease.
-    renewed: Cell<Option<Instant>>,
+    renewed_at: Cell<Option<Instant>>,
 }
 
 impl Lock {
     /// Fails if another command may have taken the lease as stale.
-    pub(super) fn check(&self) -> Result<()> {
-        let is_held = |renewed: Instant| renewed.elapsed() < STALE_AFTER - 2 * RENEW;
+    pub(super) fn ensure_held(&self) -> Result<()> {
+        let is_held =
+            |renewed_at: Instant| renewed_at.elapsed() < LEASE_TIMEOUT - 2 * RENEW_INTERVAL;
         ensure!(
-            self.renewed.get().is_none_or(is_held),
+            self.renewed_at.get().is_none_or(is_held),
             "the lock on the repository could not be renewed in time; run the command again"
         );
         Ok(())
@@ -62,14 +63,15 @@ impl Repository {
     /// # Errors
     /// Another command holds the lock for more than 15 minutes, or the repository cannot be
     /// accessed. Otherwise the error of `work`.
-    pub async fn locked<T>(&self, work: impl AsyncFnOnce(&Lock) -> Result<T>) -> Result<T> {
+    pub async fn with_lock<T>(&self, work: impl AsyncFnOnce(&Lock) -> Result<T>) -> Result<T> {
         let (lock, deadline) = (Lock::default(), Instant::now() + WAIT_MAX);
         if let Some(directory) = &self.directory {
             let _file = self.lock_file(directory, deadline).await?;
             return work(&lock).await;
         }
         let lease = Path::from(format!("{LEASES}/{:032x}", rand::random::<u128>()));
-        lock.renewed.set(self.take_lease(&lease, deadline).await?);
+        lock.renewed_at
+            .set(self.acquire_lease(&lease, deadline).await?);
         let result = tokio::select! {
             result = work(&lock) => result,
             never = self.renew(&lease, &lock) => match never {},
@@ -80,25 +82,25 @@ impl Repository {
     }
 
     async fn lock_file(&self, directory: &FilePath, deadline: Instant) -> Result<File> {
-        let failed = || format!("cannot lock {}", directory.display());
-        let file = open_file(directory).with_context(failed)?;
+        let context = || format!("cannot lock {}", directory.display());
+        let file = open_file(directory).with_context(context)?;
         loop {
             match file.try_lock() {
                 Ok(()) => return Ok(file),
                 Err(TryLockError::WouldBlock) => ensure!(Instant::now() < deadline, BUSY),
-                Err(TryLockError::Error(error)) => return Err(error).with_context(failed),
+                Err(TryLockError::Error(error)) => return Err(error).with_context(context),
             }
             self.progress.start(WAITING, None);
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Returns when the lease was written. Returns `None` if the bucket accepts no writes and has
     /// no other lease: a full bucket must still be pruned, and no backup can be written to it.
-    async fn take_lease(&self, lease: &Path, deadline: Instant) -> Result<Option<Instant>> {
+    async fn acquire_lease(&self, lease: &Path, deadline: Instant) -> Result<Option<Instant>> {
         loop {
             let written = self.write_lease(lease).await;
-            let mut others = self.leases().await?;
+            let mut others = self.list_leases().await?;
             others.retain(|other| other.location != *lease);
             if others.is_empty() {
                 return Ok(written);
@@ -111,14 +113,14 @@ impl Repository {
 
     /// Waits until all leases are released, or have become stale and are deleted.
     async fn wait_for_leases(&self, mut leases: Vec<ObjectMeta>, deadline: Instant) -> Result<()> {
-        let mut changed = Instant::now();
-        while !leases.is_empty() && changed.elapsed() < STALE_AFTER {
+        let mut changed_at = Instant::now();
+        while !leases.is_empty() && changed_at.elapsed() < LEASE_TIMEOUT {
             ensure!(Instant::now() < deadline, BUSY);
             // Random, so that two waiting commands do not collide again.
-            sleep(RETRY.mul_f64(1.0 + rand::random::<f64>())).await;
-            let current = self.leases().await?;
+            sleep(RETRY_INTERVAL.mul_f64(1.0 + rand::random::<f64>())).await;
+            let current = self.list_leases().await?;
             if current != leases {
-                (leases, changed) = (current, Instant::now());
+                (leases, changed_at) = (current, Instant::now());
             }
         }
         for stale in leases {
@@ -129,21 +131,21 @@ impl Repository {
 
     async fn renew(&self, lease: &Path, lock: &Lock) -> std::convert::Infallible {
         loop {
-            sleep(RENEW).await;
+            sleep(RENEW_INTERVAL).await;
             let written = self.write_lease(lease).await;
-            if written.is_some() && lock.check().is_ok() {
-                lock.renewed.set(written);
+            if written.is_some() && lock.ensure_held().is_ok() {
+                lock.renewed_at.set(written);
             }
         }
     }
 
     async fn write_lease(&self, lease: &Path) -> Option<Instant> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let written = self.store.put(lease, Bytes::new().into()).await;
-        written.is_ok().then_some(began)
+        written.is_ok().then_some(started_at)
     }
 
-    async fn leases(&self) -> Result<Vec<ObjectMeta>> {
+    async fn list_leases(&self) -> Result<Vec<ObjectMeta>> {
         let is_lease = |object: &ObjectMeta| {
             let id = object.location.filename().unwrap_or_default();
             std::future::ready(id.len() == 32 && u128::from_str_radix(id, 16).is_ok())
@@ -161,5 +163,5 @@ pub(super) fn open_file(directory: &FilePath) -> std::io::Result<File> {
     File::options()
         .create(true)
         .append(true)
-        .open(directory.join(FILE))
+        .open(directory.join(LOCK_FILE))
 }

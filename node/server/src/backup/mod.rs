@@ -32,9 +32,9 @@ pub use lock::Lock;
 pub use name::Name;
 pub use progress::Progress;
 pub use prune::{Plan, Retention, Scope, Verdict};
-pub use read::{Backup, Flaws, Part};
+pub use read::{Backup, Part, VerifyErrors};
 pub use repository::Repository;
-pub use write::{Written, write};
+pub use write::{CompletedBackup, write};
 
 /// Parts that are copied or checked at the same time.
-const PARTS_AT_ONCE: usize = 4;
+const PART_CONCURRENCY: usize = 4;

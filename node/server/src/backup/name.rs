@@ -45,7 +45,7 @@ impl Name {
 
     /// Returns whether the backup is of this cluster, given by its full id or as in the name.
     #[must_use]
-    pub fn is_of(&self, cluster_id: &str) -> bool {
+    pub fn belongs_to(&self, cluster_id: &str) -> bool {
         cluster_id.starts_with(&self.cluster)
     }
 

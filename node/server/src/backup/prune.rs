@@ -12,12 +12,12 @@ use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use roost_proto::storage::BackupManifest;
 
-use super::encryption::Damaged;
-use super::read::{check, parts};
+use super::encryption::Corruption;
+use super::read::{parts, verify_object};
 use super::repository::{
-    BACKUPS, FILES, Repository, backup_of, contents_object, unfinished_object,
+    BACKUPS, FILES, Repository, backup_of, manifest_object, unfinished_object,
 };
-use super::{Lock, Name, PARTS_AT_ONCE};
+use super::{Lock, Name, PART_CONCURRENCY};
 
 /// The backups to keep of one cluster. A backup stays if any rule keeps it; the default keeps all.
 ///
@@ -50,7 +50,7 @@ pub enum Verdict {
     Keep,
     /// The backup cannot be restored completely. It fills no slot of the retention, and stays until
     /// it is older than all that are kept.
-    KeepDamaged,
+    KeepCorrupt,
     /// The backup is deleted.
     Delete,
     /// The remains of a failed run are deleted.
@@ -81,24 +81,24 @@ impl Plan {
     /// [`Scope::Cluster`]: no other cluster has a newer, intact backup.
     pub async fn new(repository: &Repository, scope: Scope<'_>) -> Result<Self> {
         let mut manifests = Manifests::new();
-        for name in repository.backups().await? {
-            let contents = unless_damaged(repository.contents(&name).await)?;
-            manifests.insert(name, contents);
+        for name in repository.list_backups().await? {
+            let manifest = none_if_corrupt(repository.read_manifest(&name).await)?;
+            manifests.insert(name, manifest);
         }
         let mut backups = decide(repository, &manifests, scope).await?;
-        let (mut plan, last) = Self::for_backups(repository, &mut backups).await?;
+        let (mut plan, markers) = Self::for_backups(repository, &mut backups).await?;
         // Without any backup or failed run, the repository may be a copy that has just begun.
         let files = unused_files(repository, &manifests, &backups).await?;
         let files = files.filter(|_| !backups.is_empty()).unwrap_or_default();
         plan.files = files.len();
         plan.bytes += files.values().sum::<u64>();
-        plan.objects.extend(files.into_keys().chain(last));
+        plan.objects.extend(files.into_keys().chain(markers));
         Ok(Self { backups, ..plan })
     }
 
     /// Plans to delete only the states that failed runs have left. Their files stay for reuse.
     pub(super) async fn for_failed_runs(repository: &Repository) -> Result<Self> {
-        let complete = repository.backups().await?.into_iter();
+        let complete = repository.list_backups().await?.into_iter();
         let mut backups = complete.map(|name| (name, Verdict::Keep)).collect();
         Ok(Self::for_backups(repository, &mut backups).await?.0)
     }
@@ -109,19 +109,19 @@ impl Plan {
         repository: &Repository,
         backups: &mut BTreeMap<Name, Verdict>,
     ) -> Result<(Self, Vec<String>)> {
-        let (mut plan, mut last) = (Self::default(), Vec::new());
+        let (mut plan, mut markers) = (Self::default(), Vec::new());
         for (object, bytes) in repository.list(BACKUPS).await? {
             let Some(name) = backup_of(&object) else {
                 continue;
             };
-            let is_state = object != contents_object(&name) && object != unfinished_object(&name);
+            let is_state = object != manifest_object(&name) && object != unfinished_object(&name);
             let verdict = *backups.entry(name).or_insert(Verdict::DeleteIncomplete);
             if matches!(verdict, Verdict::Delete | Verdict::DeleteIncomplete) {
                 plan.bytes += bytes;
                 let objects = if is_state {
                     &mut plan.objects
                 } else {
-                    &mut last
+                    &mut markers
                 };
                 objects.push(object);
             }
@@ -130,7 +130,7 @@ impl Plan {
             plan.bytes += bytes;
             plan.temporary.push(path);
         }
-        Ok((plan, last))
+        Ok((plan, markers))
     }
 
     /// Carries out a plan that was made under the same lock.
@@ -145,7 +145,7 @@ impl Plan {
             drop(path.parent().map(fs::remove_dir));
         }
         for object in &self.objects {
-            lock.check()?;
+            lock.ensure_held()?;
             repository.delete(object).await?;
         }
         Ok(())
@@ -164,8 +164,8 @@ impl Retention {
         let mut kept = BTreeSet::new();
         for (count, period) in rules {
             let mut periods = BTreeSet::new();
-            let lasts = backups.iter().filter(|name| periods.insert(period(name)));
-            kept.extend(lasts.take(count));
+            let latest = backups.iter().filter(|name| periods.insert(period(name)));
+            kept.extend(latest.take(count));
         }
         kept
     }
@@ -176,54 +176,61 @@ async fn decide(
     manifests: &Manifests,
     scope: Scope<'_>,
 ) -> Result<BTreeMap<Name, Verdict>> {
-    let initial = |contents: &Option<BackupManifest>| match contents {
+    let initial = |manifest: &Option<BackupManifest>| match manifest {
         Some(_) => Verdict::Keep,
-        None => Verdict::KeepDamaged,
+        None => Verdict::KeepCorrupt,
     };
     let verdicts = manifests
         .iter()
-        .map(|(name, contents)| (name.clone(), initial(contents)));
+        .map(|(name, manifest)| (name.clone(), initial(manifest)));
     let mut verdicts: BTreeMap<Name, Verdict> = verdicts.collect();
-    let (retention, only, verified) = match scope {
+    let (retention, cluster_filter, verified) = match scope {
         Scope::Expired(retention, cluster) => (Some(retention), cluster, None),
         Scope::ReplacedBy(retention, name) => (Some(retention), Some(&*name.cluster), Some(name)),
         Scope::Cluster(cluster) => (None, Some(cluster), None),
     };
     let names = manifests
         .keys()
-        .filter(|name| only.is_none_or(|cluster| name.is_of(cluster)));
+        .filter(|name| cluster_filter.is_none_or(|cluster| name.belongs_to(cluster)));
     let clusters: BTreeSet<&str> = names.map(|name| &*name.cluster).collect();
     ensure!(
-        only.is_none() || !clusters.is_empty(),
+        cluster_filter.is_none() || !clusters.is_empty(),
         "this repository has no backup of that cluster; see `roost backup list`"
     );
     for cluster in clusters {
         let newest_first = manifests.keys().rev();
-        let own: Vec<&Name> = newest_first
+        let cluster_backups: Vec<&Name> = newest_first
             .clone()
-            .filter(|name| name.is_of(cluster))
+            .filter(|name| name.belongs_to(cluster))
             .collect();
         match retention {
             Some(retention) if retention == Retention::default() => {}
             Some(retention) => {
-                let at = first_intact(repository, manifests, &own, verified).await?;
-                let (damaged, rest) = own.split_at(at.unwrap_or(own.len()));
+                let index = first_intact(repository, manifests, &cluster_backups, verified).await?;
+                let (corrupt, rest) =
+                    cluster_backups.split_at(index.unwrap_or(cluster_backups.len()));
                 verdicts.extend(
-                    damaged
+                    corrupt
                         .iter()
-                        .map(|&name| (name.clone(), Verdict::KeepDamaged)),
+                        .map(|&name| (name.clone(), Verdict::KeepCorrupt)),
                 );
                 expire(retention, rest, &mut verdicts);
             }
             None => {
-                let newer: Vec<&Name> = newest_first.take_while(|name| *name > own[0]).collect();
+                let newer: Vec<&Name> = newest_first
+                    .take_while(|name| *name > cluster_backups[0])
+                    .collect();
                 ensure!(
                     first_intact(repository, manifests, &newer, None)
                         .await?
                         .is_some(),
                     "nothing is deleted, because no other cluster has a newer, intact backup"
                 );
-                verdicts.extend(own.into_iter().map(|name| (name.clone(), Verdict::Delete)));
+                verdicts.extend(
+                    cluster_backups
+                        .into_iter()
+                        .map(|name| (name.clone(), Verdict::Delete)),
+                );
             }
         }
     }
@@ -238,14 +245,14 @@ async fn unused_files(
     verdicts: &BTreeMap<Name, Verdict>,
 ) -> Result<Option<BTreeMap<String, u64>>> {
     let mut files = repository.list(FILES).await?;
-    for (name, contents) in manifests
+    for (name, manifest) in manifests
         .iter()
         .filter(|(name, _)| verdicts[*name] != Verdict::Delete)
     {
-        let Some(contents) = contents else {
+        let Some(manifest) = manifest else {
             return Ok(None);
         };
-        for (object, _) in parts(name, contents) {
+        for (object, _) in parts(name, manifest) {
             files.remove(&object);
         }
     }
@@ -261,7 +268,7 @@ fn expire(retention: Retention, backups: &[&Name], verdicts: &mut BTreeMap<Name,
     let kept = retention.select(&readable.collect::<Vec<_>>());
     for &name in backups {
         let is_expired = match verdicts[name] {
-            Verdict::KeepDamaged => kept.first().is_some_and(|oldest| name < *oldest),
+            Verdict::KeepCorrupt => kept.first().is_some_and(|oldest| name < *oldest),
             _ => !kept.contains(name),
         };
         if is_expired {
@@ -277,30 +284,31 @@ async fn first_intact(
     backups: &[&Name],
     verified: Option<&Name>,
 ) -> Result<Option<usize>> {
-    for (at, &name) in backups.iter().enumerate() {
-        let Some(contents) = &manifests[name] else {
+    for (index, &name) in backups.iter().enumerate() {
+        let Some(manifest) = &manifests[name] else {
             continue;
         };
         if Some(name) == verified {
-            return Ok(Some(at));
+            return Ok(Some(index));
         }
-        let bytes = parts(name, contents).map(|(_, bytes)| bytes).sum();
+        let bytes = parts(name, manifest).map(|(_, bytes)| bytes).sum();
         repository.progress.start("verifying", Some(bytes));
-        let checks = parts(name, contents).map(|(object, bytes)| check(repository, object, bytes));
-        let checked = stream::iter(checks)
-            .buffered(PARTS_AT_ONCE)
+        let checks =
+            parts(name, manifest).map(|(object, bytes)| verify_object(repository, object, bytes));
+        let result = stream::iter(checks)
+            .buffered(PART_CONCURRENCY)
             .try_collect::<()>();
-        if unless_damaged(checked.await)?.is_some() {
-            return Ok(Some(at));
+        if none_if_corrupt(result.await)?.is_some() {
+            return Ok(Some(index));
         }
     }
     Ok(None)
 }
 
 /// Maps lasting damage to `None`. Any other error may pass, so nothing must be decided by it.
-pub(super) fn unless_damaged<T>(result: Result<T>) -> Result<Option<T>> {
+pub(super) fn none_if_corrupt<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(error) if error.is::<Damaged>() => Ok(None),
+        Err(error) if error.is::<Corruption>() => Ok(None),
         result => result.map(Some),
     }
 }

@@ -9,9 +9,9 @@ use futures::{StreamExt as _, stream};
 use object_store::buffered::BufReader;
 use roost_proto::storage::{BackupManifest, FileCopy, ListedFile};
 
-use super::encryption::{Damaged, Opener};
+use super::encryption::{Corruption, Decryptor};
 use super::repository::{Repository, file_object, shard_object};
-use super::{Name, PARTS_AT_ONCE, Progress};
+use super::{Name, PART_CONCURRENCY, Progress};
 
 /// A backup whose manifest is intact.
 pub struct Backup<'r> {
@@ -20,21 +20,21 @@ pub struct Backup<'r> {
     /// Its name there.
     pub name: Name,
     /// Its manifest.
-    pub contents: BackupManifest,
+    pub manifest: BackupManifest,
 }
 
 /// A state or a file of a backup, read from its first chunk to its last.
 pub struct Part {
     object: String,
-    frames: Opener<BufReader>,
+    frames: Decryptor<BufReader>,
     /// Bytes that the manifest still expects.
-    left: u64,
+    remaining: u64,
     progress: Arc<Progress>,
 }
 
 /// The errors in the parts of a backup.
 #[derive(Debug)]
-pub struct Flaws {
+pub struct VerifyErrors {
     /// With any of these, nothing can be restored.
     pub states: Vec<anyhow::Error>,
     /// All else can be restored without these.
@@ -42,26 +42,32 @@ pub struct Flaws {
 }
 
 /// Reads an object to its end.
-pub(super) async fn check(repository: &Repository, object: String, bytes: u64) -> Result<()> {
+pub(super) async fn verify_object(
+    repository: &Repository,
+    object: String,
+    bytes: u64,
+) -> Result<()> {
     let mut part = Part::open(repository, object, bytes).await?;
     while part.next().await?.is_some() {}
     Ok(())
 }
 
-async fn failures(checks: impl Iterator<Item: Future<Output = Result<()>>>) -> Vec<anyhow::Error> {
-    let checked = stream::iter(checks).buffered(PARTS_AT_ONCE);
-    checked
-        .filter_map(async |checked| checked.err())
+async fn collect_errors(
+    checks: impl Iterator<Item: Future<Output = Result<()>>>,
+) -> Vec<anyhow::Error> {
+    let result = stream::iter(checks).buffered(PART_CONCURRENCY);
+    result
+        .filter_map(async |result| result.err())
         .collect()
         .await
 }
 
 /// Returns the objects of a backup apart from its manifest, each with its size in bytes. The states
 /// come first.
-pub(super) fn parts(name: &Name, contents: &BackupManifest) -> impl Iterator<Item = (String, u64)> {
-    let shards = (0..).zip(&contents.shard_bytes);
+pub(super) fn parts(name: &Name, manifest: &BackupManifest) -> impl Iterator<Item = (String, u64)> {
+    let shards = (0..).zip(&manifest.shard_bytes);
     let shards = shards.map(move |(shard, bytes)| (shard_object(name, shard), *bytes));
-    let files = contents
+    let files = manifest
         .files
         .iter()
         .filter(|file| file.copy() == FileCopy::Stored);
@@ -75,17 +81,19 @@ impl Repository {
     /// # Errors
     /// No backup matches, or the repository cannot be read.
     pub async fn select(&self, backup: Option<&str>, cluster: Option<&str>) -> Result<Vec<Name>> {
-        let mut names = self.backups().await?;
-        let is_named = |name: &Name, wanted: &str| {
-            wanted == name.to_string() || wanted.parse() == Ok(name.sequence)
+        let mut names = self.list_backups().await?;
+        let matches_name = |name: &Name, selector: &str| {
+            selector == name.to_string() || selector.parse() == Ok(name.sequence)
         };
-        names.retain(|name| backup.is_none_or(|wanted| is_named(name, wanted)));
-        names.retain(|name| cluster.is_none_or(|wanted| name.is_of(wanted)));
+        names.retain(|name| backup.is_none_or(|selector| matches_name(name, selector)));
+        names.retain(|name| cluster.is_none_or(|selector| name.belongs_to(selector)));
         let newest: BTreeMap<_, _> = names.iter().map(|name| (&name.cluster, name)).collect();
         let mut newest: Vec<Name> = newest.into_values().cloned().collect();
         newest.sort();
         match (newest.is_empty(), backup.or(cluster)) {
-            (true, Some(wanted)) => bail!("no backup matches {wanted}; see `roost backup list`"),
+            (true, Some(selector)) => {
+                bail!("no backup matches {selector}; see `roost backup list`")
+            }
             (true, None) => bail!("this repository has no complete backup"),
             (false, _) => Ok(newest),
         }
@@ -99,7 +107,7 @@ impl<'r> Backup<'r> {
     /// The manifest is missing or damaged, or the repository cannot be read.
     pub async fn open(repository: &'r Repository, name: Name) -> Result<Self> {
         Ok(Self {
-            contents: repository.contents(&name).await?,
+            manifest: repository.read_manifest(&name).await?,
             repository,
             name,
         })
@@ -108,38 +116,38 @@ impl<'r> Backup<'r> {
     /// Returns the size of all states and stored files, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        parts(&self.name, &self.contents)
+        parts(&self.name, &self.manifest)
             .map(|(_, bytes)| bytes)
             .sum()
     }
 
     /// Reads all parts, and returns the error of each one that is damaged or missing. Such files
     /// count as missing from then on.
-    pub async fn verify(&mut self) -> Flaws {
+    pub async fn verify(&mut self) -> VerifyErrors {
         let repository = self.repository;
         repository.progress.start("verifying", Some(self.bytes()));
-        let states = parts(&self.name, &self.contents).take(self.contents.shard_bytes.len());
-        let states = states.map(|(object, bytes)| check(repository, object, bytes));
-        let states = failures(states).await;
-        let files = self.contents.files.iter_mut().map(async |file| {
+        let states = parts(&self.name, &self.manifest).take(self.manifest.shard_bytes.len());
+        let states = states.map(|(object, bytes)| verify_object(repository, object, bytes));
+        let states = collect_errors(states).await;
+        let files = self.manifest.files.iter_mut().map(async |file| {
             let object = file_object(file);
-            let checked = match file.copy() {
-                FileCopy::Stored => check(repository, object, file.size).await,
+            let result = match file.copy() {
+                FileCopy::Stored => verify_object(repository, object, file.size).await,
                 FileCopy::Released => Ok(()),
                 FileCopy::Missing => Err(anyhow!("{object}: the cluster could not read it")),
             };
-            checked.inspect_err(|_| file.set_copy(FileCopy::Missing))
+            result.inspect_err(|_| file.set_copy(FileCopy::Missing))
         });
-        let files = failures(files).await;
-        Flaws { states, files }
+        let files = collect_errors(files).await;
+        VerifyErrors { states, files }
     }
 
     /// Opens the state of a user shard.
     ///
     /// # Errors
     /// It is missing or damaged.
-    pub async fn shard(&self, shard: u32) -> Result<Part> {
-        let bytes = self.contents.shard_bytes.get(shard as usize);
+    pub async fn open_shard(&self, shard: u32) -> Result<Part> {
+        let bytes = self.manifest.shard_bytes.get(shard as usize);
         let bytes = *bytes.context("the backup has no such shard")?;
         Part::open(self.repository, shard_object(&self.name, shard), bytes).await
     }
@@ -148,20 +156,20 @@ impl<'r> Backup<'r> {
     ///
     /// # Errors
     /// It is missing or damaged.
-    pub async fn file(&self, file: &ListedFile) -> Result<Part> {
+    pub async fn open_file(&self, file: &ListedFile) -> Result<Part> {
         Part::open(self.repository, file_object(file), file.size).await
     }
 }
 
 impl Part {
-    async fn open(repository: &Repository, object: String, left: u64) -> Result<Self> {
+    async fn open(repository: &Repository, object: String, remaining: u64) -> Result<Self> {
         Ok(Self {
             frames: repository
                 .read(&object)
                 .await
                 .with_context(|| object.clone())?,
             object,
-            left,
+            remaining,
             progress: Arc::clone(&repository.progress),
         })
     }
@@ -174,12 +182,12 @@ impl Part {
         let object = &self.object;
         let chunk = self.frames.next().await.with_context(|| object.clone())?;
         self.progress.add(chunk.as_ref().map_or(0, Bytes::len));
-        let left = match &chunk {
-            Some(chunk) => self.left.checked_sub(chunk.len() as u64),
-            None => (self.left == 0).then_some(0),
+        let remaining = match &chunk {
+            Some(chunk) => self.remaining.checked_sub(chunk.len() as u64),
+            None => (self.remaining == 0).then_some(0),
         };
-        self.left = left
-            .ok_or(Damaged::Length)
+        self.remaining = remaining
+            .ok_or(Corruption::Length)
             .with_context(|| object.clone())?;
         Ok(chunk)
     }

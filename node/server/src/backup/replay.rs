@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use anyhow::{Context as _, Result, ensure};
 use roost_base::audit_log;
-use roost_base::audit_log::{Action, Line, Outcome, Position};
+use roost_base::audit_log::{Action, AuditRecord, Outcome, Position};
 use roost_base::auth::{ClusterSecret, Hash};
-use roost_base::types::{UserId, check_device_name};
+use roost_base::types::{UserId, validate_device_name};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::service_change::Change;
 use roost_proto::storage::{
@@ -21,7 +21,7 @@ use roost_proto::storage::{
 use roost_state::shard::read::Reader;
 
 /// Number of accounts that are read at a time.
-const PAGE: usize = 1_024;
+const PAGE_SIZE: usize = 1_024;
 
 /// The lines of several logs, and what has become of each.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ pub struct Entry {
     /// The number of the line, from 1.
     pub number: usize,
     /// The content of the line.
-    pub line: Line,
+    pub line: AuditRecord,
     /// The result, once all shards are restored.
     pub verdict: Verdict,
 }
@@ -110,19 +110,22 @@ impl Replay {
     pub fn add(&mut self, file: &str, text: &str) -> Result<()> {
         ensure!(!text.trim().is_empty(), "{file} is empty");
         // Indexes of the requests that have no outcome yet.
-        let mut open: HashMap<(Action, String, String), Vec<usize>> = HashMap::new();
+        let mut open_requests: HashMap<(Action, String, String), Vec<usize>> = HashMap::new();
         for (number, text) in (1..)
             .zip(text.lines())
             .filter(|(_, it)| !it.trim().is_empty())
         {
             let line = parse(text).with_context(|| format!("{file}, line {number}"))?;
-            let requests = open.entry((line.command, line.account.clone(), line.name.clone()));
+            let requests =
+                open_requests.entry((line.command, line.account.clone(), line.name.clone()));
             let requests = requests.or_default();
             if let Some(request) = line.outcome.as_ref().and_then(|_| requests.pop()) {
                 self.0[request].verdict = Verdict::NotNeeded;
             }
             let verdict = match &line.outcome {
-                _ if effect(&line, "", &ClusterSecret::default()).is_none() => Verdict::NotNeeded,
+                _ if replay_command(&line, "", &ClusterSecret::default()).is_none() => {
+                    Verdict::NotNeeded
+                }
                 Some(Outcome::Rejected) => Verdict::NotNeeded,
                 None if !line.time.is_empty() => {
                     requests.push(self.0.len());
@@ -161,17 +164,21 @@ impl Replay {
         end: &Position,
         secret: &ClusterSecret,
         mut apply: impl FnMut(Command) -> Result<bool>,
-    ) -> Result<Vec<Line>> {
-        let mut due = self.due(end);
+    ) -> Result<Vec<AuditRecord>> {
+        let mut pending = self.pending_entries(end);
         // Lines without a position come last.
-        due.sort_by_key(|entry| {
-            position(&entry.line).map_or((u64::MAX, 0), |at| (at.term, at.index))
+        pending.sort_by_key(|entry| {
+            position(&entry.line).map_or((u64::MAX, 0), |pos| (pos.term, pos.index))
         });
-        let users = find_users(shard, secret, due.iter().map(|entry| &entry.line.account))?;
+        let users = find_users(
+            shard,
+            secret,
+            pending.iter().map(|entry| &entry.line.account),
+        )?;
         let mut applied = Vec::new();
-        for entry in due {
+        for entry in pending {
             let user = users.get(&entry.line.account).map_or("", UserId::as_str);
-            let Some((command, verdict)) = effect(&entry.line, user, secret) else {
+            let Some((command, verdict)) = replay_command(&entry.line, user, secret) else {
                 continue;
             };
             let Some(command) = command else {
@@ -197,8 +204,8 @@ impl Replay {
                 _ => Verdict::Rejected,
             };
             if entry.verdict.is_applied() {
-                let account = audit_log::name_of(secret, user);
-                applied.push(Line {
+                let account = audit_log::audit_id(secret, user);
+                applied.push(AuditRecord {
                     account,
                     ..entry.line.clone()
                 });
@@ -208,8 +215,8 @@ impl Replay {
     }
 
     /// Returns the undecided lines that a shard's backup may lack, and decides those that it has.
-    fn due(&mut self, end: &Position) -> Vec<&mut Entry> {
-        let (mut due, mut seen) = (Vec::new(), HashSet::new());
+    fn pending_entries(&mut self, end: &Position) -> Vec<&mut Entry> {
+        let (mut pending, mut seen) = (Vec::new(), HashSet::new());
         for entry in self
             .0
             .iter_mut()
@@ -217,18 +224,18 @@ impl Replay {
         {
             let line = &entry.line;
             let mut positions = line.replayed_at.iter().chain(position(line));
-            if positions.clone().any(|at| at.shard != end.shard) {
+            if positions.clone().any(|pos| pos.shard != end.shard) {
                 continue;
             }
-            let is_older = |at: &&Position| (at.term, at.index) <= (end.term, end.index);
+            let is_older = |pos: &&Position| (pos.term, pos.index) <= (end.term, end.index);
             let is_included = positions
                 .clone()
                 .filter(is_older)
-                .any(|at| at.cluster == end.cluster);
+                .any(|pos| pos.cluster == end.cluster);
             // Logs overlap, and a restored cluster's log has copies.
-            let is_duplicate = position(line).is_some_and(|at| {
+            let is_duplicate = position(line).is_some_and(|pos| {
                 !seen.insert((
-                    at.clone(),
+                    pos.clone(),
                     line.command,
                     line.account.clone(),
                     line.name.clone(),
@@ -236,17 +243,17 @@ impl Replay {
             });
             if is_included || is_duplicate {
                 entry.verdict = Verdict::NotNeeded;
-            } else if positions.any(|at| is_older(&at)) {
+            } else if positions.any(|pos| is_older(&pos)) {
                 entry.verdict = Verdict::OtherCluster;
             } else {
-                due.push(entry);
+                pending.push(entry);
             }
         }
-        due
+        pending
     }
 }
 
-fn position(line: &Line) -> Option<&Position> {
+fn position(line: &AuditRecord) -> Option<&Position> {
     match &line.outcome {
         Some(Outcome::Done(position)) => Some(position),
         Some(Outcome::Rejected) | None => None,
@@ -259,13 +266,13 @@ fn find_users<'a>(
     secret: &ClusterSecret,
     names: impl Iterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, UserId>> {
-    let wanted: BTreeSet<&String> = names.collect();
+    let requested: BTreeSet<&String> = names.collect();
     let (mut found, mut after) = (BTreeMap::new(), None);
-    while !wanted.is_empty() {
-        let page = shard.list_users(after.as_ref(), PAGE)?;
+    while !requested.is_empty() {
+        let page = shard.list_users(after.as_ref(), PAGE_SIZE)?;
         for (user, _) in &page {
-            let names = [user.to_string(), audit_log::name_of(secret, user.as_str())];
-            let names = names.into_iter().filter(|name| wanted.contains(name));
+            let names = [user.to_string(), audit_log::audit_id(secret, user.as_str())];
+            let names = names.into_iter().filter(|name| requested.contains(name));
             found.extend(names.map(|name| (name, user.clone())));
         }
         after = page.into_iter().last().map(|(user, _)| user);
@@ -276,25 +283,25 @@ fn find_users<'a>(
     Ok(found)
 }
 
-fn parse(text: &str) -> Result<Line> {
-    let line: Line = serde_json::from_str(text)
+fn parse(text: &str) -> Result<AuditRecord> {
+    let line: AuditRecord = serde_json::from_str(text)
         .context("correct the line, or delete it if a crash has cut it off")?;
-    let has_no_name = matches!(
+    let takes_no_name = matches!(
         line.command,
         Action::RemoveAccount | Action::Suspend | Action::Resume | Action::Unlock
     );
     ensure!(
-        line.name.is_empty() || !has_no_name,
+        line.name.is_empty() || !takes_no_name,
         "this command applies to the whole account and takes no `name`; for one device, use remove-device"
     );
-    if effect(&line, "", &ClusterSecret::default()).is_some() {
+    if replay_command(&line, "", &ClusterSecret::default()).is_some() {
         ensure!(
             line.account.starts_with('#') || UserId::is_valid(&line.account),
             "`account` is neither a phone number like +4915112345678 nor the name of a service"
         );
     }
     if matches!(line.command, Action::RemoveDevice | Action::RevokeToken) {
-        check_device_name(&line.name)?;
+        validate_device_name(&line.name)?;
     }
     ensure!(
         line.command != Action::Block || UserId::is_valid(&line.name),
@@ -307,7 +314,11 @@ fn parse(text: &str) -> Result<Line> {
 /// Returns `None` if the line does not change an account.
 ///
 /// The log holds no secrets. A line that has replaced one withdraws the old secret instead.
-fn effect(line: &Line, user: &str, secret: &ClusterSecret) -> Option<(Option<Command>, Verdict)> {
+fn replay_command(
+    line: &AuditRecord,
+    user: &str,
+    secret: &ClusterSecret,
+) -> Option<(Option<Command>, Verdict)> {
     let change_service = |change| {
         let key_hash = Hash::of(&secret.service_key(user));
         Command::ChangeService(ChangeService {
@@ -342,7 +353,7 @@ fn effect(line: &Line, user: &str, secret: &ClusterSecret) -> Option<(Option<Com
         // These only read.
         Action::ExportAccount | Action::ListAccounts | Action::Backup | Action::Rejected
         // A restored cluster has new nodes and a new admin token, and raises its level by itself.
-        | Action::SetStanding | Action::RecoverShard | Action::PauseMoves | Action::ResumeMoves | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
+        | Action::SetNodeState | Action::RecoverShard | Action::PauseMoves | Action::ResumeMoves | Action::FinishUpgrade | Action::ChangeAdminToken => return None,
     };
     Some((Some(command), Verdict::Replayed))
 }

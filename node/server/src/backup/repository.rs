@@ -20,18 +20,18 @@ use roost_messaging::media::open_s3;
 use roost_proto::storage::{BackupManifest, ListedFile};
 use tokio::io::AsyncWriteExt as _;
 
-use super::encryption::{Damaged, Key, Opener, Sealer};
+use super::encryption::{Corruption, Decryptor, Encryptor, Key};
 use super::{Name, Progress, lock};
 
 /// Objects are written and read in pieces of this size. S3 wants at least 5 MiB.
-const PIECE_BYTES: usize = 5 << 20;
+const BUFFER_BYTES: usize = 5 << 20;
 
 /// The manifest is written in frames of this size.
 const FRAME_BYTES: usize = 1 << 20;
 
 pub(super) const BACKUPS: &str = "backups";
 pub(super) const FILES: &str = "files";
-const CONTENTS: &str = "contents";
+const MANIFEST: &str = "contents";
 const UNFINISHED: &str = "unfinished";
 const CONFIG: &str = "config";
 
@@ -52,8 +52,8 @@ pub(super) fn shard_object(backup: &Name, shard: u32) -> String {
     format!("{BACKUPS}/{backup}/shard-{shard}")
 }
 
-pub(super) fn contents_object(backup: &Name) -> String {
-    format!("{BACKUPS}/{backup}/{CONTENTS}")
+pub(super) fn manifest_object(backup: &Name) -> String {
+    format!("{BACKUPS}/{backup}/{MANIFEST}")
 }
 
 pub(super) fn unfinished_object(backup: &Name) -> String {
@@ -70,11 +70,11 @@ pub(super) fn backup_of(object: &str) -> Option<Name> {
 }
 
 /// Returns whether a backup can have written this object. Nothing else is ever deleted.
-fn is_own(object: &str) -> bool {
+fn is_backup_object(object: &str) -> bool {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     match object.split('/').collect::<Vec<_>>()[..] {
         [BACKUPS, name, part] => {
-            let is_part = [CONTENTS, UNFINISHED].contains(&part)
+            let is_part = [MANIFEST, UNFINISHED].contains(&part)
                 || part.strip_prefix("shard-").is_some_and(is_number);
             is_part && Name::parse(name).is_some()
         }
@@ -130,18 +130,18 @@ impl Repository {
         let exists = is_bucket(location)? || std::path::Path::new(location).try_exists()?;
         ensure!(exists, "{location} {NOT_A_REPOSITORY}");
         let repository = Self::connect(location, key)?;
-        let damage = match repository.read_whole(CONFIG).await {
+        let corruption = match repository.read_to_end(CONFIG).await {
             Ok(_) => return Ok(repository),
-            Err(error) => error.downcast::<Damaged>()?,
+            Err(error) => error.downcast::<Corruption>()?,
         };
         // Any manifest proves the key as well, so that the loss of one object loses no backup.
-        let backups = repository.backups().await?;
+        let backups = repository.list_backups().await?;
         for name in backups.iter().rev() {
-            if repository.contents(name).await.is_ok() {
+            if repository.read_manifest(name).await.is_ok() {
                 return Ok(repository);
             }
         }
-        if damage == Damaged::Missing && backups.is_empty() {
+        if corruption == Corruption::Missing && backups.is_empty() {
             bail!("{location} {NOT_A_REPOSITORY}");
         }
         bail!("{location} does not open with this key; a new key needs a new repository")
@@ -173,11 +173,11 @@ impl Repository {
     ///
     /// # Errors
     /// The repository cannot be read.
-    pub async fn backups(&self) -> Result<Vec<Name>> {
+    pub async fn list_backups(&self) -> Result<Vec<Name>> {
         let objects = self.list(BACKUPS).await?;
         let mut names: BTreeSet<Name> = objects.keys().filter_map(|it| backup_of(it)).collect();
         names.retain(|name| {
-            objects.contains_key(&contents_object(name))
+            objects.contains_key(&manifest_object(name))
                 || !objects.contains_key(&unfinished_object(name))
         });
         Ok(names.into_iter().collect())
@@ -187,32 +187,32 @@ impl Repository {
     ///
     /// # Errors
     /// The manifest is missing or damaged, or the repository cannot be read.
-    pub async fn contents(&self, backup: &Name) -> Result<BackupManifest> {
-        let object = contents_object(backup);
+    pub async fn read_manifest(&self, backup: &Name) -> Result<BackupManifest> {
+        let object = manifest_object(backup);
         let read = async {
             anyhow::Ok(BackupManifest::decode(
-                &self.read_whole(&object).await?[..],
+                &self.read_to_end(&object).await?[..],
             )?)
         };
         read.await.with_context(|| object.clone())
     }
 
-    pub(super) async fn write_contents(
+    pub(super) async fn write_manifest(
         &self,
         backup: &Name,
-        contents: &BackupManifest,
+        manifest: &BackupManifest,
     ) -> Result<()> {
-        let bytes = contents.encode_to_vec();
+        let bytes = manifest.encode_to_vec();
         let frames = bytes
             .chunks(FRAME_BYTES)
             .map(|it| Ok(Bytes::copy_from_slice(it)));
-        self.write(&contents_object(backup), stream::iter(frames))
+        self.write(&manifest_object(backup), stream::iter(frames))
             .await?;
         Ok(())
     }
 
     /// Marks a backup as unfinished. This precedes all its other objects.
-    pub(super) async fn begin(&self, backup: &Name) -> Result<()> {
+    pub(super) async fn mark_unfinished(&self, backup: &Name) -> Result<()> {
         let object = unfinished_object(backup);
         let written = self
             .store
@@ -225,8 +225,8 @@ impl Repository {
 
     /// Writes `config` again if it is missing or damaged.
     pub(super) async fn repair_config(&self) -> Result<()> {
-        match self.read_whole(CONFIG).await {
-            Err(error) if error.is::<Damaged>() => self.write_config().await,
+        match self.read_to_end(CONFIG).await {
+            Err(error) if error.is::<Corruption>() => self.write_config().await,
             read => read.map(drop),
         }
     }
@@ -240,7 +240,7 @@ impl Repository {
         let objects = self.store.list(Some(&Path::from(directory)));
         let names = objects
             .map_ok(|object| (object.location.to_string(), object.size))
-            .try_filter(|(object, _)| std::future::ready(is_own(object)))
+            .try_filter(|(object, _)| std::future::ready(is_backup_object(object)))
             .try_collect();
         names.await.context("cannot list the backups")
     }
@@ -251,23 +251,26 @@ impl Repository {
         object: &str,
         frames: impl Stream<Item = Result<Bytes>>,
     ) -> Result<u64> {
-        let writer = BufWriter::with_capacity(Arc::clone(&self.store), object.into(), PIECE_BYTES);
+        let writer = BufWriter::with_capacity(Arc::clone(&self.store), object.into(), BUFFER_BYTES);
         let mut writer = writer.with_max_concurrency(1);
-        let failed = || format!("cannot write {object}");
+        let context = || format!("cannot write {object}");
         let (mut frames, mut bytes) = (std::pin::pin!(frames), 0);
         let written = async {
-            let (mut sealer, header) = Sealer::new(&self.key, object);
-            writer.put(header).await.with_context(failed)?;
+            let (mut encryptor, header) = Encryptor::new(&self.key, object);
+            writer.put(header).await.with_context(context)?;
             while let Some(frame) = frames.try_next().await? {
                 ensure!(!frame.is_empty(), "a chunk is empty");
                 bytes += frame.len() as u64;
                 self.progress.add(frame.len());
                 writer
-                    .put(sealer.seal(&frame)?)
+                    .put(encryptor.encrypt(&frame)?)
                     .await
-                    .with_context(failed)?;
+                    .with_context(context)?;
             }
-            writer.put(sealer.seal(&[])?).await.with_context(failed)
+            writer
+                .put(encryptor.encrypt(&[])?)
+                .await
+                .with_context(context)
         };
         if let Err(error) = written.await {
             // The first error says more. A bucket can be told to delete unfinished uploads by
@@ -275,20 +278,20 @@ impl Repository {
             drop(writer.abort().await);
             return Err(error);
         }
-        writer.shutdown().await.with_context(failed)?;
+        writer.shutdown().await.with_context(context)?;
         Ok(bytes)
     }
 
-    pub(super) async fn read(&self, object: &str) -> Result<Opener<BufReader>> {
+    pub(super) async fn read(&self, object: &str) -> Result<Decryptor<BufReader>> {
         let found = match self.store.head(&object.into()).await {
-            Err(object_store::Error::NotFound { .. }) => bail!(Damaged::Missing),
+            Err(object_store::Error::NotFound { .. }) => bail!(Corruption::Missing),
             found => found?,
         };
-        let reader = BufReader::with_capacity(Arc::clone(&self.store), &found, PIECE_BYTES);
-        Opener::new(&self.key, object, reader).await
+        let reader = BufReader::with_capacity(Arc::clone(&self.store), &found, BUFFER_BYTES);
+        Decryptor::new(&self.key, object, reader).await
     }
 
-    async fn read_whole(&self, object: &str) -> Result<Vec<u8>> {
+    async fn read_to_end(&self, object: &str) -> Result<Vec<u8>> {
         let (mut frames, mut bytes) = (self.read(object).await?, Vec::new());
         while let Some(frame) = frames.next().await? {
             bytes.extend_from_slice(&frame);
@@ -312,7 +315,7 @@ impl Repository {
         let is_temporary = |path: &std::path::Path| {
             let name = path.strip_prefix(root).ok().and_then(|name| name.to_str());
             name.and_then(|name| name.rsplit_once('#'))
-                .is_some_and(|(object, _)| is_own(object))
+                .is_some_and(|(object, _)| is_backup_object(object))
         };
         files
             .filter(|file| is_temporary(&file.path()))

@@ -15,7 +15,7 @@ use roost_base::config::Token;
 use roost_proto::storage::{BackupManifest, ListedFile};
 use tokio::time::{sleep, timeout};
 
-use super::repository::{BACKUPS, FILES, contents_object, file_object, shard_object};
+use super::repository::{BACKUPS, FILES, file_object, manifest_object, shard_object};
 use super::*;
 
 const DAY_MS: u64 = 86_400_000;
@@ -25,7 +25,7 @@ const REAL: &str = "11111111-real";
 const COPY: &str = "22222222-copy";
 
 fn key() -> Key {
-    Key::parse(Token::draw().reveal()).unwrap()
+    Key::parse(Token::generate().reveal()).unwrap()
 }
 
 fn repository() -> Repository {
@@ -48,7 +48,7 @@ async fn put(repository: &Repository, object: &str) -> u64 {
     repository.write(object, frames).await.unwrap()
 }
 
-async fn damage(repository: &Repository, object: &str) {
+async fn corrupt(repository: &Repository, object: &str) {
     let bytes = Bytes::from_static(b"damaged").into();
     repository.store.put(&object.into(), bytes).await.unwrap();
 }
@@ -62,40 +62,40 @@ fn file(id: &str) -> ListedFile {
 }
 
 /// Writes the next backup, of one shard and these files.
-async fn backup(repository: &Repository, cluster: &str, day: u64, files: &[&str]) -> Name {
+async fn write_backup(repository: &Repository, cluster: &str, day: u64, files: &[&str]) -> Name {
     let sequence = repository
-        .backups()
+        .list_backups()
         .await
         .unwrap()
         .pop()
         .map_or(1, |last| last.sequence + 1);
     let name = Name::new(sequence, day * DAY_MS, cluster);
-    let contents = BackupManifest {
+    let manifest = BackupManifest {
         shard_bytes: vec![put(repository, &shard_object(&name, 0)).await],
         files: files.iter().map(|id| file(id)).collect(),
         ..BackupManifest::default()
     };
-    for file in &contents.files {
+    for file in &manifest.files {
         put(repository, &file_object(file)).await;
     }
-    repository.write_contents(&name, &contents).await.unwrap();
+    repository.write_manifest(&name, &manifest).await.unwrap();
     name
 }
 
 /// Returns the numbers of the backups that are left.
 async fn prune(repository: &Repository, scope: Scope<'_>) -> Vec<u64> {
-    let pruned = repository.locked(async |lock| {
+    let pruned = repository.with_lock(async |lock| {
         Plan::new(repository, scope)
             .await?
             .execute(repository, lock)
             .await
     });
     pruned.await.unwrap();
-    let left = repository.backups().await.unwrap();
-    left.iter().map(|name| name.sequence).collect()
+    let remaining = repository.list_backups().await.unwrap();
+    remaining.iter().map(|name| name.sequence).collect()
 }
 
-async fn files(repository: &Repository) -> Vec<String> {
+async fn list_files(repository: &Repository) -> Vec<String> {
     let files = repository.list(FILES).await.unwrap().into_keys();
     files
         .map(|file| file.replace("files/", "").replace(['0', '/'], ""))
@@ -103,97 +103,101 @@ async fn files(repository: &Repository) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_prune_deletes_expired_and_incomplete_backups_with_the_files_that_only_they_need() {
+async fn prune_deletes_expired_and_incomplete_backups_and_unreferenced_files() {
     let repository = repository();
-    backup(&repository, REAL, 1, &["a", "b"]).await;
-    backup(&repository, REAL, 2, &["b"]).await;
-    backup(&repository, REAL, 3, &["d"]).await;
-    let failed = backup(&repository, REAL, 4, &["c"]).await;
-    repository.begin(&failed).await.unwrap();
-    repository.delete(&contents_object(&failed)).await.unwrap();
+    write_backup(&repository, REAL, 1, &["a", "b"]).await;
+    write_backup(&repository, REAL, 2, &["b"]).await;
+    write_backup(&repository, REAL, 3, &["d"]).await;
+    let failed = write_backup(&repository, REAL, 4, &["c"]).await;
+    repository.mark_unfinished(&failed).await.unwrap();
+    repository.delete(&manifest_object(&failed)).await.unwrap();
 
     let plan = Plan::new(&repository, keep(2, 0, 0)).await.unwrap();
     assert_eq!(
         (plan.backups[&failed], plan.files),
         (Verdict::DeleteIncomplete, 2)
     );
-    assert_eq!(files(&repository).await.len(), 4, "a plan deletes nothing");
+    assert_eq!(
+        list_files(&repository).await.len(),
+        4,
+        "a plan deletes nothing"
+    );
     assert_eq!(prune(&repository, keep(0, 0, 0)).await, [1, 2, 3]);
     assert_eq!(prune(&repository, keep(2, 0, 0)).await, [2, 3]);
     assert_eq!(repository.list(BACKUPS).await.unwrap().len(), 4);
-    assert_eq!(files(&repository).await, ["b", "d"]);
+    assert_eq!(list_files(&repository).await, ["b", "d"]);
 }
 
 #[tokio::test]
-async fn retention_counts_days_and_weeks_so_that_retries_push_nothing_out() {
+async fn retries_do_not_evict_daily_or_weekly_backups() {
     let repository = repository();
     for day in (MONDAY..MONDAY + 16).chain([MONDAY + 15; 7]) {
-        backup(&repository, REAL, day, &[]).await;
+        write_backup(&repository, REAL, day, &[]).await;
     }
     // The last backups of two Sundays, of Monday and of Tuesday.
     assert_eq!(prune(&repository, keep(0, 2, 3)).await, [7, 14, 15, 23]);
 }
 
 #[tokio::test]
-async fn a_backup_with_a_wrong_date_neither_hides_nor_outlives_later_ones() {
+async fn misdated_backup_neither_hides_nor_outlives_later_ones() {
     let repository = repository();
     for day in [100, 9_000, 101, 102] {
-        backup(&repository, REAL, day, &[]).await;
+        write_backup(&repository, REAL, day, &[]).await;
     }
     assert_eq!(repository.select(None, None).await.unwrap()[0].sequence, 4);
     assert_eq!(prune(&repository, keep(0, 2, 0)).await, [3, 4]);
 }
 
 #[tokio::test]
-async fn a_damaged_backup_replaces_no_intact_one_and_expires_in_its_turn() {
+async fn corrupt_backup_does_not_evict_intact_one_and_eventually_expires() {
     for part in 0..3 {
         let repository = repository();
-        backup(&repository, REAL, 1, &[]).await;
-        backup(&repository, REAL, 2, &["a"]).await;
-        let name = backup(&repository, REAL, 3, &["b"]).await;
+        write_backup(&repository, REAL, 1, &[]).await;
+        write_backup(&repository, REAL, 2, &["a"]).await;
+        let name = write_backup(&repository, REAL, 3, &["b"]).await;
         let objects = [
-            contents_object(&name),
+            manifest_object(&name),
             shard_object(&name, 0),
             file_object(&file("b")),
         ];
-        damage(&repository, &objects[part]).await;
+        corrupt(&repository, &objects[part]).await;
         assert_eq!(prune(&repository, keep(1, 0, 0)).await, [2, 3]);
-        assert!(files(&repository).await.contains(&"a".to_owned()));
-        backup(&repository, REAL, 4, &[]).await;
+        assert!(list_files(&repository).await.contains(&"a".to_owned()));
+        write_backup(&repository, REAL, 4, &[]).await;
         assert_eq!(prune(&repository, keep(1, 0, 0)).await, [4]);
     }
 }
 
 #[tokio::test]
-async fn without_an_intact_backup_none_is_deleted() {
+async fn prune_deletes_nothing_without_intact_backup() {
     let repository = repository();
     for day in 1..=3 {
-        let name = backup(&repository, REAL, day, &["a"]).await;
-        damage(&repository, &shard_object(&name, 0)).await;
+        let name = write_backup(&repository, REAL, day, &["a"]).await;
+        corrupt(&repository, &shard_object(&name, 0)).await;
     }
     assert_eq!(prune(&repository, keep(1, 0, 0)).await, [1, 2, 3]);
 }
 
 #[tokio::test]
-async fn a_half_copied_repository_loses_nothing_and_hides_no_backup() {
+async fn partially_copied_repository_keeps_and_lists_all_backups() {
     let repository = repository();
     put(&repository, &file_object(&file("c"))).await;
     prune(&repository, keep(1, 0, 0)).await;
-    backup(&repository, REAL, 1, &["a"]).await;
-    let newest = backup(&repository, REAL, 2, &["b"]).await;
-    repository.delete(&contents_object(&newest)).await.unwrap();
+    write_backup(&repository, REAL, 1, &["a"]).await;
+    let newest = write_backup(&repository, REAL, 2, &["b"]).await;
+    repository.delete(&manifest_object(&newest)).await.unwrap();
     assert_eq!(prune(&repository, keep(1, 0, 0)).await, [1, 2]);
-    assert_eq!(files(&repository).await, ["a", "b", "c"]);
+    assert_eq!(list_files(&repository).await, ["a", "b", "c"]);
     assert_eq!(repository.select(None, None).await.unwrap(), [newest]);
 }
 
 #[tokio::test]
-async fn a_cluster_expires_only_its_own_backups() {
+async fn retention_is_per_cluster() {
     let repository = repository();
-    backup(&repository, REAL, 1, &["a"]).await;
-    backup(&repository, REAL, 2, &["b"]).await;
-    backup(&repository, COPY, 3, &[]).await;
-    let newest = backup(&repository, COPY, 4, &[]).await;
+    write_backup(&repository, REAL, 1, &["a"]).await;
+    write_backup(&repository, REAL, 2, &["b"]).await;
+    write_backup(&repository, COPY, 3, &[]).await;
+    let newest = write_backup(&repository, COPY, 4, &[]).await;
     let retention = Retention {
         last: 1,
         ..Retention::default()
@@ -202,34 +206,34 @@ async fn a_cluster_expires_only_its_own_backups() {
         prune(&repository, Scope::ReplacedBy(retention, &newest)).await,
         [1, 2, 4]
     );
-    assert_eq!(files(&repository).await, ["a", "b"]);
+    assert_eq!(list_files(&repository).await, ["a", "b"]);
     assert_eq!(repository.select(None, None).await.unwrap().len(), 2);
 
     assert!(Plan::new(&repository, Scope::Cluster(COPY)).await.is_err());
-    backup(&repository, REAL, 5, &[]).await;
+    write_backup(&repository, REAL, 5, &[]).await;
     assert_eq!(prune(&repository, Scope::Cluster(COPY)).await, [1, 2, 5]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_excludes_others_until_it_is_released_or_stale() {
+async fn lease_is_exclusive_until_released_or_stale() {
     let (repository, holders) = (repository(), Cell::new(0));
     let hold = async |lock: &Lock| {
         assert_eq!(holders.replace(1), 0);
         sleep(Duration::from_secs(200)).await;
         holders.set(0);
-        lock.check()
+        lock.ensure_held()
     };
-    let (first, second) = tokio::join!(repository.locked(hold), repository.locked(hold));
+    let (first, second) = tokio::join!(repository.with_lock(hold), repository.with_lock(hold));
     first.and(second).unwrap();
 
-    let killed = timeout(Duration::from_secs(1), repository.locked(hold)).await;
+    let killed = timeout(Duration::from_secs(1), repository.with_lock(hold)).await;
     assert!(killed.is_err());
     holders.set(0);
-    repository.locked(hold).await.unwrap();
+    repository.with_lock(hold).await.unwrap();
 }
 
 #[tokio::test]
-async fn only_init_creates_a_repository_and_a_lost_config_loses_no_backup() {
+async fn only_init_creates_repository_and_open_survives_lost_config() {
     let (parent, key) = (tempfile::tempdir().unwrap(), key());
     let path = |name: &str| parent.path().join(name).display().to_string();
     for location in [path("typo"), path(""), "s3:/bucket/path".to_owned()] {
@@ -249,7 +253,7 @@ async fn only_init_creates_a_repository_and_a_lost_config_loses_no_backup() {
     let location = path("backups");
     Repository::init(&location, key.clone()).await.unwrap();
     let repository = Repository::open(&location, key.clone()).await.unwrap();
-    backup(&repository, REAL, 1, &[]).await;
+    write_backup(&repository, REAL, 1, &[]).await;
     for _ in 0..2 {
         assert!(Repository::open(&location, self::key()).await.is_err());
         assert!(Repository::init(&location, self::key()).await.is_err());
@@ -259,7 +263,7 @@ async fn only_init_creates_a_repository_and_a_lost_config_loses_no_backup() {
 }
 
 #[tokio::test]
-async fn in_a_shared_directory_only_parts_of_backups_are_deleted() {
+async fn prune_ignores_unrelated_files_in_shared_directory() {
     let (directory, key) = (tempfile::tempdir().unwrap(), key());
     let location = directory.path().to_str().unwrap();
     Repository::init(location, key.clone()).await.unwrap();
@@ -277,7 +281,7 @@ async fn in_a_shared_directory_only_parts_of_backups_are_deleted() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::File::create(path).unwrap();
     }
-    backup(&repository, REAL, 1, &[]).await;
+    write_backup(&repository, REAL, 1, &[]).await;
     prune(&repository, keep(1, 0, 0)).await;
     for name in names {
         assert_eq!(
@@ -289,8 +293,8 @@ async fn in_a_shared_directory_only_parts_of_backups_are_deleted() {
 }
 
 #[test]
-fn a_replay_file_with_a_misspelled_line_is_rejected() {
-    for wrong in [
+fn replay_rejects_invalid_lines() {
+    for invalid in [
         r#"{"command":"remove-acount","account":"+4915100000001"}"#,
         r#"{"command":"remove-account"}"#,
         r#"{"command":"remove-account","account":"+4915100000001","name":"tablet"}"#,
@@ -299,8 +303,8 @@ fn a_replay_file_with_a_misspelled_line_is_rejected() {
         r#"{"command":"block","account":"+4915100000001","peer":"+4915100000002"}"#,
     ] {
         assert!(
-            replay::Replay::default().add("list", wrong).is_err(),
-            "{wrong}"
+            replay::Replay::default().add("list", invalid).is_err(),
+            "{invalid}"
         );
     }
 }

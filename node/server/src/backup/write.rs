@@ -23,31 +23,31 @@ use roost_state::storage::keys::{Home, Key};
 use roost_state::storage::{Column, keys};
 use tokio::time::{Instant, sleep};
 
-use super::prune::unless_damaged;
-use super::read::{check, parts};
+use super::prune::none_if_corrupt;
+use super::read::{parts, verify_object};
 use super::repository::{BACKUPS, FILES, Repository, file_object, shard_object, unfinished_object};
-use super::{Lock, Name, PARTS_AT_ONCE, Plan};
+use super::{Lock, Name, PART_CONCURRENCY, Plan};
 
 /// Number of attempts for the states, each with a new cut, and for each file.
-const TRIES: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 
 /// Further attempts follow for this long while the cluster is unavailable, for example because the
 /// node that serves the command restarts.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
 /// Pause after a failed attempt, so that shards can elect leaders.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// After this many files that the cluster cannot read, others get one attempt. After this many in
 /// its bucket, the others there get none.
 const MISSING_MAX: usize = 16;
 
 /// A backup that can be restored.
-pub struct Written {
+pub struct CompletedBackup {
     /// Its name in the repository.
     pub name: Name,
     /// Its manifest.
-    pub contents: BackupManifest,
+    pub manifest: BackupManifest,
     /// Size of the files that the repository lacked or had damaged, in bytes.
     pub new_file_bytes: u64,
     /// Number of files that the cluster could not read, and that its last backup does not lack.
@@ -78,7 +78,7 @@ pub async fn write(
     lock: &Lock,
     secret_file: &Path,
     warn: &dyn Fn(&anyhow::Error),
-) -> Result<Written> {
+) -> Result<CompletedBackup> {
     let cluster_id = admin.status().await?.cluster_id;
     Plan::for_failed_runs(repository)
         .await?
@@ -93,95 +93,97 @@ pub async fn write(
     let written = writer.write(&cluster_id, secret_file).await;
     if written.is_err() {
         // This frees space in a full repository. If it fails too, the next command does it.
-        let clean = async {
+        let cleanup = async {
             Plan::for_failed_runs(repository)
                 .await?
                 .execute(repository, lock)
                 .await
         };
-        drop(clean.await);
+        drop(cleanup.await);
     }
     written
 }
 
 impl Writer<'_> {
-    async fn write(&self, cluster_id: &str, secret_file: &Path) -> Result<Written> {
+    async fn write(&self, cluster_id: &str, secret_file: &Path) -> Result<CompletedBackup> {
         let repository = self.repository;
-        let earlier = repository.backups().await?;
-        let sequence = earlier
+        let previous = repository.list_backups().await?;
+        let sequence = previous
             .last()
             .map_or(1, |last| last.sequence.saturating_add(1));
-        let (last, mismatch) = match last_contents(repository, earlier, cluster_id).await? {
+        let (last, mismatch) = match latest_manifest(repository, previous, cluster_id).await? {
             Some(last) => (
                 last,
                 "this repository has the backups of an unrelated cluster; restore one of them, or \
                  create another repository",
             ),
             None => (
-                before_first(secret_file)?,
+                initial_manifest(secret_file)?,
                 "the file beside the admin token has the secret of another cluster",
             ),
         };
         let states = async || {
             repository.progress.start("copying shards", None);
-            let cut = self.admin.begin_backup().await?;
+            let snapshot = self.admin.begin_backup().await?;
             ensure!(
-                cut.fingerprint == ClusterSecret::new(&last.secret).fingerprint(),
+                snapshot.fingerprint == ClusterSecret::new(&last.secret).fingerprint(),
                 mismatch
             );
-            let name = Name::new(sequence, cut.time_ms, &cut.cluster_id);
-            repository.begin(&name).await?;
-            Ok((self.copy_states(&name, cut).await?, name))
+            let name = Name::new(sequence, snapshot.time_ms, &snapshot.cluster_id);
+            repository.mark_unfinished(&name).await?;
+            Ok((self.copy_states(&name, snapshot).await?, name))
         };
-        let (mut contents, name) = self.retried(TRIES, states).await?;
-        contents.secret = last.secret.clone();
-        self.check_states(&name, &contents).await?;
-        let new_file_bytes = self.copy_files(&mut contents.files, &last).await?;
-        check_is_there(repository, &name, &contents).await?;
-        repository.write_contents(&name, &contents).await?;
-        repository.contents(&name).await?;
+        let (mut manifest, name) = self.with_retries(ATTEMPTS_MAX, states).await?;
+        manifest.secret = last.secret.clone();
+        self.verify_states(&name, &manifest).await?;
+        let new_file_bytes = self.copy_files(&mut manifest.files, &last).await?;
+        ensure_parts_exist(repository, &name, &manifest).await?;
+        repository.write_manifest(&name, &manifest).await?;
+        repository.read_manifest(&name).await?;
         repository.delete(&unfinished_object(&name)).await?;
-        Ok(Written {
-            newly_missing: missing(&contents).difference(&missing(&last)).count(),
+        Ok(CompletedBackup {
+            newly_missing: missing_files(&manifest)
+                .difference(&missing_files(&last))
+                .count(),
             name,
-            contents,
+            manifest,
             new_file_bytes,
         })
     }
 
     /// Repeats `work` up to `tries` times if a part is unreadable, and for [`OUTAGE_MAX`] if the
     /// cluster is unavailable.
-    async fn retried<T>(&self, tries: u32, work: impl AsyncFn() -> Result<T>) -> Result<T> {
-        let (mut unreadable, mut unavailable, mut outage_began) = (0, 0, None);
+    async fn with_retries<T>(&self, attempts: u32, work: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let (mut unreadable, mut unavailable, mut outage_start) = (0, 0, None);
         loop {
             let error = match work().await {
-                Ok(done) => return Ok(done),
+                Ok(value) => return Ok(value),
                 Err(error) => error,
             };
             let may_retry = if matches!(error.downcast_ref(), Some(AdminError::Unavailable(_))) {
                 unavailable += 1;
-                let began = outage_began.get_or_insert_with(Instant::now);
-                unavailable < TRIES || began.elapsed() < OUTAGE_MAX
+                let start = outage_start.get_or_insert_with(Instant::now);
+                unavailable < ATTEMPTS_MAX || start.elapsed() < OUTAGE_MAX
             } else {
                 unreadable += 1;
-                is_unreadable(&error) && unreadable < tries
+                is_unreadable(&error) && unreadable < attempts
             };
             if !may_retry {
                 return Err(error);
             }
             (self.warn)(&error);
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Copies the states of a cut. The manifest names the files that they need.
-    async fn copy_states(&self, name: &Name, cut: BackupSnapshot) -> Result<BackupManifest> {
-        let (files, shards) = (RefCell::new(Vec::new()), 0..cut.nodes.len() as u32);
+    async fn copy_states(&self, name: &Name, snapshot: BackupSnapshot) -> Result<BackupManifest> {
+        let (files, shards) = (RefCell::new(Vec::new()), 0..snapshot.nodes.len() as u32);
         let copies = shards
             .clone()
-            .map(|shard| self.copy_state(name, &cut, shard, &files));
+            .map(|shard| self.copy_state(name, &snapshot, shard, &files));
         let shard_bytes = stream::iter(copies)
-            .buffered(PARTS_AT_ONCE)
+            .buffered(PART_CONCURRENCY)
             .try_collect()
             .await;
         if shard_bytes.is_err() {
@@ -193,33 +195,33 @@ impl Writer<'_> {
         Ok(BackupManifest {
             shard_bytes: shard_bytes?,
             files: files.into_inner(),
-            time_ms: cut.time_ms,
-            cluster_id: cut.cluster_id,
+            time_ms: snapshot.time_ms,
+            cluster_id: snapshot.cluster_id,
             secret: Bytes::new(),
-            active_level: cut.active_level,
-            restores: cut.restores,
-            replication_factor: cut.replication_factor,
+            active_level: snapshot.active_level,
+            restores: snapshot.restores,
+            replication_factor: snapshot.replication_factor,
         })
     }
 
     async fn copy_state(
         &self,
         name: &Name,
-        cut: &BackupSnapshot,
+        snapshot: &BackupSnapshot,
         shard: u32,
         files: &RefCell<Vec<ListedFile>>,
     ) -> Result<u64> {
         let part = Part::Shard(ShardSnapshot {
-            snapshot_id: cut.id,
+            snapshot_id: snapshot.id,
             shard,
-            node: cut.nodes[shard as usize].clone(),
+            node: snapshot.nodes[shard as usize].clone(),
         });
         let mut is_complete = false;
-        let chunks = checked(self.admin.read_backup(part).await?, |chunk| {
+        let chunks = inspect_chunks(self.admin.read_backup(part).await?, |chunk| {
             let Some(chunk) = chunk else {
                 return Ok(is_complete.then_some(()).ok_or(Incomplete)?);
             };
-            let chunk = ExportedRows::of(chunk.clone())?;
+            let chunk = ExportedRows::decode(chunk.clone())?;
             is_complete = chunk.is_last;
             list_files(shard, chunk, &mut files.borrow_mut())
         });
@@ -228,15 +230,15 @@ impl Writer<'_> {
             .await
     }
 
-    async fn check_states(&self, name: &Name, contents: &BackupManifest) -> Result<()> {
-        let bytes = contents.shard_bytes.iter().sum();
+    async fn verify_states(&self, name: &Name, manifest: &BackupManifest) -> Result<()> {
+        let bytes = manifest.shard_bytes.iter().sum();
         self.repository
             .progress
             .start("verifying shards", Some(bytes));
-        let states = parts(name, contents).take(contents.shard_bytes.len());
-        let checks = states.map(|(object, bytes)| check(self.repository, object, bytes));
+        let states = parts(name, manifest).take(manifest.shard_bytes.len());
+        let checks = states.map(|(object, bytes)| verify_object(self.repository, object, bytes));
         stream::iter(checks)
-            .buffered(PARTS_AT_ONCE)
+            .buffered(PART_CONCURRENCY)
             .try_collect()
             .await
     }
@@ -245,9 +247,9 @@ impl Writer<'_> {
     /// Marks the files that cannot be copied.
     async fn copy_files(&self, files: &mut [ListedFile], last: &BackupManifest) -> Result<u64> {
         let repository = self.repository;
-        let (there, lost) = (repository.list(FILES).await?, missing(last));
+        let (existing, lost) = (repository.list(FILES).await?, missing_files(last));
         // A new file is written and then read.
-        let passes = |file: &ListedFile| 2 - u64::from(there.contains_key(&file_object(file)));
+        let passes = |file: &ListedFile| 2 - u64::from(existing.contains_key(&file_object(file)));
         let total = files.iter().map(|file| file.size * passes(file)).sum();
         repository
             .progress
@@ -257,17 +259,18 @@ impl Writer<'_> {
         let (bytes, missing, missing_in_bucket) = (Cell::new(0), Cell::new(0), Cell::new(0));
         let copies = files.iter_mut().map(async |file| {
             let object = file_object(file);
-            if there.contains_key(&object)
-                && unless_damaged(check(repository, object.clone(), file.size).await)?.is_some()
+            if existing.contains_key(&object)
+                && none_if_corrupt(verify_object(repository, object.clone(), file.size).await)?
+                    .is_some()
             {
                 return Ok(());
             }
             let is_likely_lost = lost.contains(&object) || missing.get() >= MISSING_MAX;
-            let tries = if is_likely_lost { 1 } else { TRIES };
+            let attempts = if is_likely_lost { 1 } else { ATTEMPTS_MAX };
             let copy = if file.is_in_bucket && missing_in_bucket.get() >= MISSING_MAX {
                 FileCopy::Missing
             } else {
-                classify(self.retried(tries, || self.copy_file(file)).await)?
+                classify(self.with_retries(attempts, || self.copy_file(file)).await)?
             };
             match copy {
                 FileCopy::Stored => bytes.update(|bytes| bytes + file.size),
@@ -281,7 +284,7 @@ impl Writer<'_> {
             anyhow::Ok(())
         });
         let () = stream::iter(copies)
-            .buffer_unordered(PARTS_AT_ONCE)
+            .buffer_unordered(PART_CONCURRENCY)
             .try_collect()
             .await?;
         Ok(bytes.get())
@@ -293,7 +296,7 @@ impl Writer<'_> {
             id: file.id.clone(),
         });
         let mut digest = Context::new(&SHA256);
-        let blocks = checked(self.admin.read_backup(part).await?, |block| {
+        let blocks = inspect_chunks(self.admin.read_backup(part).await?, |block| {
             match block {
                 Some(block) => digest.update(block),
                 None => ensure!(digest.clone().finish().as_ref() == file.digest, Incomplete),
@@ -301,26 +304,26 @@ impl Writer<'_> {
             Ok(())
         });
         self.repository.write(&file_object(file), blocks).await?;
-        check(self.repository, file_object(file), file.size).await
+        verify_object(self.repository, file_object(file), file.size).await
     }
 }
 
 /// Returns the newest intact manifest, preferably of this cluster.
-async fn last_contents(
+async fn latest_manifest(
     repository: &Repository,
     mut backups: Vec<Name>,
     cluster_id: &str,
 ) -> Result<Option<BackupManifest>> {
-    backups.sort_by_key(|name| name.is_of(cluster_id));
+    backups.sort_by_key(|name| name.belongs_to(cluster_id));
     for name in backups.iter().rev() {
-        if let Some(contents) = unless_damaged(repository.contents(name).await)? {
-            return Ok(Some(contents));
+        if let Some(manifest) = none_if_corrupt(repository.read_manifest(name).await)? {
+            return Ok(Some(manifest));
         }
     }
     Ok(None)
 }
 
-fn before_first(secret_file: &Path) -> Result<BackupManifest> {
+fn initial_manifest(secret_file: &Path) -> Result<BackupManifest> {
     let secret = std::fs::read(secret_file).with_context(|| {
         let file = secret_file.display();
         format!(
@@ -334,8 +337,8 @@ fn before_first(secret_file: &Path) -> Result<BackupManifest> {
 }
 
 /// Returns the objects of the files that the cluster could not read for this backup.
-fn missing(contents: &BackupManifest) -> BTreeSet<String> {
-    let files = contents.files.iter();
+fn missing_files(manifest: &BackupManifest) -> BTreeSet<String> {
+    let files = manifest.files.iter();
     files
         .filter(|file| file.copy() == FileCopy::Missing)
         .map(file_object)
@@ -366,14 +369,14 @@ fn classify(copied: Result<()>) -> Result<FileCopy> {
 }
 
 /// Shows each chunk to `check`, and at the end none.
-fn checked(
+fn inspect_chunks(
     chunks: BackupChunks,
-    check: impl FnMut(Option<&Bytes>) -> Result<()>,
+    inspect: impl FnMut(Option<&Bytes>) -> Result<()>,
 ) -> impl Stream<Item = Result<Bytes>> {
-    stream::try_unfold((chunks, check), async |(mut chunks, mut check)| {
+    stream::try_unfold((chunks, inspect), async |(mut chunks, mut inspect)| {
         let chunk = chunks.next().await?;
-        check(chunk.as_ref())?;
-        Ok(chunk.map(|chunk| (chunk, (chunks, check))))
+        inspect(chunk.as_ref())?;
+        Ok(chunk.map(|chunk| (chunk, (chunks, inspect))))
     })
 }
 
@@ -410,15 +413,15 @@ fn list_files(shard: u32, chunk: ExportedRows, files: &mut Vec<ListedFile>) -> R
 }
 
 /// Checks that no part was deleted meanwhile, by hand or by a command that took over the lease.
-async fn check_is_there(
+async fn ensure_parts_exist(
     repository: &Repository,
     name: &Name,
-    contents: &BackupManifest,
+    manifest: &BackupManifest,
 ) -> Result<()> {
     let mut objects = repository.list(BACKUPS).await?;
     objects.append(&mut repository.list(FILES).await?);
     ensure!(
-        parts(name, contents).all(|(object, _)| objects.contains_key(&object)),
+        parts(name, manifest).all(|(object, _)| objects.contains_key(&object)),
         "parts of this backup were deleted while it was written; run the command again"
     );
     Ok(())

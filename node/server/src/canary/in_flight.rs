@@ -6,25 +6,25 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 /// Maximum number of open messages. A shard that does not answer gets no more than these.
-const OPEN_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// Messages of one conversation, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Flights {
-    open: VecDeque<Flight>,
+pub(super) struct InFlightTracker {
+    messages: VecDeque<InFlightMessage>,
 }
 
 #[derive(Debug)]
-struct Flight {
+struct InFlightMessage {
     id: String,
-    sent: Instant,
-    fate: Fate,
+    sent_at: Instant,
+    state: MessageState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum MessageState {
     /// Not answered yet.
-    Unknown,
+    Pending,
     Accepted,
     /// A later message arrived before this one. If this one is answered as accepted, it is lost.
     Overtaken,
@@ -33,63 +33,63 @@ enum Fate {
 /// The result of an arrival.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Arrival {
-    pub(super) sent: Instant,
+    pub(super) sent_at: Instant,
     /// Number of accepted messages that were sent earlier and have not arrived: they are lost.
     pub(super) lost: u64,
 }
 
-impl Flights {
+impl InFlightTracker {
     /// Notes a new message and returns its id, or `None` while too many are open.
-    pub(super) fn begin(&mut self, now: Instant) -> Option<String> {
-        let id = (self.open.len() < OPEN_MAX).then(|| Uuid::new_v4().to_string())?;
-        self.open.push_back(Flight {
+    pub(super) fn record_send(&mut self, now: Instant) -> Option<String> {
+        let id = (self.messages.len() < IN_FLIGHT_MAX).then(|| Uuid::new_v4().to_string())?;
+        self.messages.push_back(InFlightMessage {
             id: id.clone(),
-            sent: now,
-            fate: Fate::Unknown,
+            sent_at: now,
+            state: MessageState::Pending,
         });
         Some(id)
     }
 
     /// Notes the final answer to a message. Returns 1 if the message is lost, 0 otherwise.
-    pub(super) fn answered(&mut self, id: &str, accepted: bool) -> u64 {
-        let Some(at) = self.open.iter().position(|flight| flight.id == id) else {
+    pub(super) fn record_response(&mut self, id: &str, accepted: bool) -> u64 {
+        let Some(index) = self.messages.iter().position(|message| message.id == id) else {
             return 0;
         };
-        let overtaken = self.open[at].fate == Fate::Overtaken;
+        let overtaken = self.messages[index].state == MessageState::Overtaken;
         if accepted && !overtaken {
-            self.open[at].fate = Fate::Accepted;
+            self.messages[index].state = MessageState::Accepted;
         } else {
-            self.open.remove(at);
+            self.messages.remove(index);
         }
         u64::from(accepted && overtaken)
     }
 
     /// Notes an arrival; `None` for a message of an earlier run of the node, or one that arrived before.
-    pub(super) fn arrived(&mut self, id: &str) -> Option<Arrival> {
-        let at = self.open.iter().position(|flight| flight.id == id)?;
-        let sent = self.open[at].sent;
+    pub(super) fn record_arrival(&mut self, id: &str) -> Option<Arrival> {
+        let index = self.messages.iter().position(|message| message.id == id)?;
+        let sent_at = self.messages[index].sent_at;
         let mut lost = 0;
-        let later = self.open.split_off(at + 1);
-        self.open.pop_back();
-        self.open.retain_mut(|flight| match flight.fate {
-            Fate::Accepted => {
+        let later = self.messages.split_off(index + 1);
+        self.messages.pop_back();
+        self.messages.retain_mut(|message| match message.state {
+            MessageState::Accepted => {
                 lost += 1;
                 false
             }
-            Fate::Unknown | Fate::Overtaken => {
-                flight.fate = Fate::Overtaken;
+            MessageState::Pending | MessageState::Overtaken => {
+                message.state = MessageState::Overtaken;
                 true
             }
         });
-        self.open.extend(later);
-        Some(Arrival { sent, lost })
+        self.messages.extend(later);
+        Some(Arrival { sent_at, lost })
     }
 
     /// The time at which the oldest message that may still arrive was sent.
-    pub(super) fn oldest(&self) -> Option<Instant> {
-        let mut waiting = self.open.iter();
-        let oldest = waiting.find(|flight| flight.fate != Fate::Overtaken)?;
-        Some(oldest.sent)
+    pub(super) fn oldest_sent_at(&self) -> Option<Instant> {
+        let mut waiting = self.messages.iter();
+        let oldest = waiting.find(|message| message.state != MessageState::Overtaken)?;
+        Some(oldest.sent_at)
     }
 }
 
@@ -97,56 +97,59 @@ impl Flights {
 mod tests {
     use super::*;
 
-    fn begin<const N: usize>(flights: &mut Flights) -> [String; N] {
-        std::array::from_fn(|_| flights.begin(Instant::now()).expect("there is room"))
+    fn send_messages<const N: usize>(tracker: &mut InFlightTracker) -> [String; N] {
+        std::array::from_fn(|_| tracker.record_send(Instant::now()).expect("there is room"))
     }
 
     #[test]
-    fn messages_that_arrive_in_order_are_not_lost() {
-        let mut flights = Flights::default();
-        let [first, second] = begin(&mut flights);
-        assert_eq!(flights.answered(&first, true), 0);
-        assert_eq!(flights.arrived(&first).map(|arrival| arrival.lost), Some(0));
+    fn in_order_messages_are_not_lost() {
+        let mut tracker = InFlightTracker::default();
+        let [first, second] = send_messages(&mut tracker);
+        assert_eq!(tracker.record_response(&first, true), 0);
+        assert_eq!(
+            tracker.record_arrival(&first).map(|arrival| arrival.lost),
+            Some(0)
+        );
         // A delivery may come before the answer to its sender.
         assert_eq!(
-            flights.arrived(&second).map(|arrival| arrival.lost),
+            tracker.record_arrival(&second).map(|arrival| arrival.lost),
             Some(0)
         );
-        assert_eq!(flights.answered(&second, true), 0);
-        assert_eq!(flights.oldest(), None);
+        assert_eq!(tracker.record_response(&second, true), 0);
+        assert_eq!(tracker.oldest_sent_at(), None);
     }
 
     #[test]
-    fn an_accepted_message_that_is_overtaken_is_lost() {
-        let mut flights = Flights::default();
-        let [first, second] = begin(&mut flights);
-        flights.answered(&first, true);
+    fn overtaken_accepted_message_is_lost() {
+        let mut tracker = InFlightTracker::default();
+        let [first, second] = send_messages(&mut tracker);
+        tracker.record_response(&first, true);
         assert_eq!(
-            flights.arrived(&second).map(|arrival| arrival.lost),
+            tracker.record_arrival(&second).map(|arrival| arrival.lost),
             Some(1)
         );
-        assert_eq!(flights.arrived(&first), None);
+        assert_eq!(tracker.record_arrival(&first), None);
     }
 
     #[test]
-    fn the_answer_decides_over_a_message_that_is_overtaken() {
-        let mut flights = Flights::default();
-        let [lost, rejected, arrived] = begin(&mut flights);
+    fn overtaken_message_is_lost_only_if_accepted() {
+        let mut tracker = InFlightTracker::default();
+        let [lost, rejected, arrived] = send_messages(&mut tracker);
         assert_eq!(
-            flights.arrived(&arrived).map(|arrival| arrival.lost),
+            tracker.record_arrival(&arrived).map(|arrival| arrival.lost),
             Some(0)
         );
-        assert_eq!(flights.oldest(), None, "neither may still arrive");
-        assert_eq!(flights.answered(&lost, true), 1);
-        assert_eq!(flights.answered(&rejected, false), 0);
+        assert_eq!(tracker.oldest_sent_at(), None, "neither may still arrive");
+        assert_eq!(tracker.record_response(&lost, true), 1);
+        assert_eq!(tracker.record_response(&rejected, false), 0);
     }
 
     #[test]
-    fn a_silent_shard_gets_a_bounded_number_of_messages() {
-        let mut flights = Flights::default();
-        let ids: [String; OPEN_MAX] = begin(&mut flights);
-        assert_eq!(flights.begin(Instant::now()), None);
-        flights.arrived(&ids[0]);
-        assert!(flights.begin(Instant::now()).is_some());
+    fn limits_in_flight_messages_to_unresponsive_shard() {
+        let mut tracker = InFlightTracker::default();
+        let ids: [String; IN_FLIGHT_MAX] = send_messages(&mut tracker);
+        assert_eq!(tracker.record_send(Instant::now()), None);
+        tracker.record_arrival(&ids[0]);
+        assert!(tracker.record_send(Instant::now()).is_some());
     }
 }

@@ -16,10 +16,10 @@ use anyhow::Context as _;
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
-use in_flight::Flights;
+use in_flight::InFlightTracker;
 use roost_admin_client::{Admin, AdminError};
 use roost_base::metrics;
-use roost_base::types::{CANARY, ShardId};
+use roost_base::types::{CANARY_PREFIX, ShardId};
 use roost_client::{
     AttachOptions, Client, Code, Credentials, Incoming, Options, SendOptions, Trust,
 };
@@ -31,7 +31,7 @@ const DEVICE: &str = "canary";
 /// Messages expire after this time, because a stopped node may never return to receive its own.
 const TIME_TO_LIVE_MAX: Duration = Duration::from_secs(3600);
 /// Wait after an error, before the canary starts again. The log has the error.
-const PAUSE: Duration = Duration::from_secs(10);
+const RESTART_DELAY: Duration = Duration::from_secs(10);
 
 /// The canary of one node.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub(crate) struct Canary {
 
 impl Canary {
     /// The canary, if the config turns it on. It trusts only the node's own `certificate`, whatever names that has.
-    pub(crate) fn of(
+    pub(crate) fn from_context(
         context: &NodeContext,
         server: SocketAddr,
         certificate: Option<Arc<Certificate>>,
@@ -68,42 +68,42 @@ impl Canary {
             admin: format!("http://{}", config.listen.admin),
             trust,
             data_dir: config.data_dir.clone(),
-            name: format!("{CANARY}{}", &context.me.to_string()[..8]),
+            name: format!("{CANARY_PREFIX}{}", &context.node_id.to_string()[..8]),
             shards: context.placement().shards,
         })
     }
 
     /// Sends and receives until the future is dropped.
     pub(crate) async fn run(self) {
-        let mut silent_since = Instant::now();
+        let mut last_arrival = Instant::now();
         loop {
             let has_arrived = AtomicBool::new(false);
-            if let Err(error) = self.fly(&has_arrived).await {
+            if let Err(error) = self.run_once(&has_arrived).await {
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "the canary failed and starts again"
                 );
             }
             if has_arrived.into_inner() {
-                silent_since = Instant::now();
+                last_arrival = Instant::now();
             }
             // No message arrives until an attempt succeeds. Let the metric grow meanwhile, so that its alert fires.
             for shard in 0..self.shards {
-                let waits = silent_since.elapsed().as_secs_f64();
-                metrics::CANARY_WAIT.of(ShardId(shard)).set(waits);
+                let wait_secs = last_arrival.elapsed().as_secs_f64();
+                metrics::CANARY_WAIT.of(ShardId(shard)).set(wait_secs);
             }
-            sleep(PAUSE).await;
+            sleep(RESTART_DELAY).await;
         }
     }
 
     /// Runs until an error. Sets `has_arrived` when a message arrives.
-    async fn fly(&self, has_arrived: &AtomicBool) -> anyhow::Result<()> {
+    async fn run_once(&self, has_arrived: &AtomicBool) -> anyhow::Result<()> {
         let token = self.data_dir.join("admin.token");
         let token = tokio::fs::read_to_string(&token)
             .await
             .with_context(|| format!("cannot read {}", token.display()))?;
         let admin = Admin::new(vec![self.admin.clone()], token.trim())?;
-        let sender = self.options(&admin, &self.name).await?;
+        let sender = self.register_device(&admin, &self.name).await?;
         let sender = Client::connect(sender)?;
         let shards =
             (0..self.shards).map(|shard| self.probe(&admin, &sender, ShardId(shard), has_arrived));
@@ -118,18 +118,18 @@ impl Canary {
         shard: ShardId,
         has_arrived: &AtomicBool,
     ) -> anyhow::Result<()> {
-        let user = self.user_of(shard);
-        let options = self.options(admin, &user).await?;
+        let user = self.user_for_shard(shard);
+        let options = self.register_device(admin, &user).await?;
         let receiver = Client::connect(options.attach(AttachOptions::default()))?;
         let mut entries = receiver.entries();
         let mut responses = FuturesUnordered::new();
-        let mut flights = Flights::default();
-        let mut tick = interval(self.interval);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tracker = InFlightTracker::default();
+        let mut ticker = interval(self.interval);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                _ = tick.tick() => {
-                    if let Some(id) = flights.begin(Instant::now()) {
+                _ = ticker.tick() => {
+                    if let Some(id) = tracker.record_send(Instant::now()) {
                         let options = SendOptions::default().id(&id).ttl(self.time_to_live);
                         let response = sender.send(&user, "", options).await?;
                         responses.push(async move { (id, response.await) });
@@ -140,7 +140,7 @@ impl Canary {
                     if let Some(error) = &response.error {
                         tracing::warn!(%shard, %error, "a message of the canary is rejected");
                     }
-                    count_lost(shard, flights.answered(&id, response.is_accepted()));
+                    count_lost(shard, tracker.record_response(&id, response.is_accepted()));
                 }
                 incoming = entries.next() => {
                     let Some(incoming) = incoming else {
@@ -149,27 +149,27 @@ impl Canary {
                     match &incoming {
                         Incoming::Delivery(delivery) => {
                             has_arrived.store(true, Ordering::Relaxed);
-                            receive(shard, &mut flights, &delivery.envelope.id);
+                            record_arrival(shard, &mut tracker, &delivery.envelope.id);
                         }
                         Incoming::Copy(_) | Incoming::Notice(_) => {}
                         // The message expired, or a copy of this node received it. The state of the open messages is
                         // unknown, so forget them.
                         Incoming::Skipped { .. } | Incoming::Missing { .. } => {
-                            flights = Flights::default();
+                            tracker = InFlightTracker::default();
                         }
                     }
                     receiver.ack(incoming.cursor());
                 }
             }
-            let waits = flights
-                .oldest()
+            let wait_secs = tracker
+                .oldest_sent_at()
                 .map_or(0.0, |sent| sent.elapsed().as_secs_f64());
-            metrics::CANARY_WAIT.of(shard).set(waits);
+            metrics::CANARY_WAIT.of(shard).set(wait_secs);
         }
     }
 
     /// An account name that belongs to this shard.
-    fn user_of(&self, shard: ShardId) -> String {
+    fn user_for_shard(&self, shard: ShardId) -> String {
         let mut names = (0_u64..).map(|number| format!("{}-{number}", self.name));
         let found = names.find(|name| ShardId::of_str(name, self.shards) == shard);
         found.expect("the hash reaches every shard")
@@ -177,12 +177,12 @@ impl Canary {
 
     /// Options for a client of this account, which is created if it does not exist. The client registers a new device
     /// each time, so that a lost file or a removed device never locks the canary out.
-    async fn options(&self, admin: &Admin, user: &str) -> anyhow::Result<Options> {
+    async fn register_device(&self, admin: &Admin, user: &str) -> anyhow::Result<Options> {
         match admin.remove_device(user, DEVICE).await {
             Err(AdminError::Rejected(rejection)) if rejection.code == Code::NotFound => {}
             removed => removed?,
         }
-        let key = Credentials::draw_key();
+        let key = Credentials::generate_key();
         let added = admin.add_device(user, DEVICE, key.clone()).await?;
         let credentials = Credentials {
             user: user.to_owned(),
@@ -197,9 +197,9 @@ impl Canary {
     }
 }
 
-fn receive(shard: ShardId, flights: &mut Flights, id: &str) {
-    if let Some(arrival) = flights.arrived(id) {
-        let delay = arrival.sent.elapsed();
+fn record_arrival(shard: ShardId, tracker: &mut InFlightTracker, id: &str) {
+    if let Some(arrival) = tracker.record_arrival(id) {
+        let delay = arrival.sent_at.elapsed();
         metrics::CANARY_DELAY.handle().record(delay.as_secs_f64());
         count_lost(shard, arrival.lost);
     }

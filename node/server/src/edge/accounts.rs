@@ -6,7 +6,7 @@ use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts;
 use roost_messaging::accounts::{Credential, Identity};
-use roost_messaging::service_handle::Gate;
+use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::accounts::accounts_server::Accounts;
 use roost_proto::accounts::{
     AddPasswordDeviceRequest, BlockedList, ChangeGroupRequest, ChangeGroupResponse, ContactList,
@@ -26,53 +26,61 @@ use roost_proto::v1::{self, Code};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
-use super::status_of;
+use super::to_status;
 
 /// Largest request about an account: a profile with a picture. Any client may send it.
 pub(crate) const ACCOUNT_BYTES_MAX: usize = 68 * 1024;
 
 /// The accounts service.
 pub struct AccountsService {
-    gate: Arc<Gate>,
+    services: Arc<ServiceHandle>,
 }
 
 impl AccountsService {
     /// Rejects requests until the node has joined its cluster.
     #[must_use]
-    pub fn new(gate: Arc<Gate>) -> Self {
-        Self { gate }
+    pub fn new(services: Arc<ServiceHandle>) -> Self {
+        Self { services }
     }
 
     /// The connection of a call, which counts as a valid request, and the accounts.
-    fn enter<T>(&self, request: &Request<T>) -> Result<(Connection, &accounts::Accounts), Status> {
-        let connection = Connection::of(request.extensions());
-        connection.has_asked();
-        let sessions = self.gate.sessions().map_err(|error| status_of(&error))?;
+    fn begin_call<T>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<(Connection, &accounts::Accounts), Status> {
+        let connection = Connection::from_extensions(request.extensions());
+        connection.record_request();
+        let sessions = self
+            .services
+            .sessions()
+            .map_err(|error| to_status(&error))?;
         Ok((connection, &sessions.accounts))
     }
 
     /// Logs in the device that makes a call to manage its account.
-    async fn manager<T>(
+    async fn authenticate_manager<T>(
         &self,
         request: Request<T>,
     ) -> Result<(&accounts::Accounts, Identity, T), Status> {
-        let (connection, accounts) = self.enter(&request)?;
-        let credential = credential(request.metadata())?;
-        let by = accounts.log_in_manager(&connection, credential).await;
-        let by = by.map_err(|error| status_of(&error))?;
-        Ok((accounts, by, request.into_inner()))
+        let (connection, accounts) = self.begin_call(&request)?;
+        let credential = parse_credential(request.metadata())?;
+        let caller = accounts
+            .log_in_for_management(&connection, credential)
+            .await;
+        let caller = caller.map_err(|error| to_status(&error))?;
+        Ok((accounts, caller, request.into_inner()))
     }
 
     /// Logs in the device that makes a call.
-    async fn device<T>(
+    async fn authenticate<T>(
         &self,
         request: Request<T>,
     ) -> Result<(&accounts::Accounts, Identity, T), Status> {
-        let (connection, accounts) = self.enter(&request)?;
-        let credential = credential(request.metadata())?;
+        let (connection, accounts) = self.begin_call(&request)?;
+        let credential = parse_credential(request.metadata())?;
         let login = accounts.log_in(&connection, credential).await;
-        let (by, _) = login.map_err(|error| status_of(&error))?;
-        Ok((accounts, by, request.into_inner()))
+        let (caller, _) = login.map_err(|error| to_status(&error))?;
+        Ok((accounts, caller, request.into_inner()))
     }
 }
 
@@ -82,250 +90,251 @@ impl Accounts for AccountsService {
         &self,
         request: Request<RequestPinRequest>,
     ) -> Result<Response<RequestPinResponse>, Status> {
-        let (connection, accounts) = self.enter(&request)?;
+        let (connection, accounts) = self.begin_call(&request)?;
         let requested = accounts.request_pin(&connection, request.into_inner());
-        answer(requested.await)
+        to_response(requested.await)
     }
 
     async fn verify_pin(
         &self,
         request: Request<VerifyPinRequest>,
     ) -> Result<Response<Registration>, Status> {
-        let (connection, accounts) = self.enter(&request)?;
+        let (connection, accounts) = self.begin_call(&request)?;
         let registered = accounts.verify_pin(&connection, request.into_inner());
-        answer(registered.await)
+        to_response(registered.await)
     }
 
     async fn link_device(
         &self,
         request: Request<LinkDeviceRequest>,
     ) -> Result<Response<Registration>, Status> {
-        let (connection, accounts) = self.enter(&request)?;
+        let (connection, accounts) = self.begin_call(&request)?;
         let linked = accounts.link_device(&connection, request.into_inner());
-        answer(linked.await)
+        to_response(linked.await)
     }
 
     async fn token_login(
         &self,
         request: Request<TokenLoginRequest>,
     ) -> Result<Response<TokenLoginResponse>, Status> {
-        let (_, accounts) = self.enter(&request)?;
-        answer(accounts.token_login(request.into_inner()).await)
+        let (_, accounts) = self.begin_call(&request)?;
+        to_response(accounts.token_login(request.into_inner()).await)
     }
 
     async fn create_link_code(
         &self,
         request: Request<CreateLinkCodeRequest>,
     ) -> Result<Response<LinkCode>, Status> {
-        let (accounts, by, _) = self.manager(request).await?;
-        answer(accounts.create_link_code(&by).await)
+        let (accounts, caller, _) = self.authenticate_manager(request).await?;
+        to_response(accounts.create_link_code(&caller).await)
     }
 
     async fn add_password_device(
         &self,
         request: Request<AddPasswordDeviceRequest>,
     ) -> Result<Response<PasswordDevice>, Status> {
-        let (accounts, by, request) = self.manager(request).await?;
-        answer(accounts.add_password_device(&by, request).await)
+        let (accounts, caller, request) = self.authenticate_manager(request).await?;
+        to_response(accounts.add_password_device(&caller, request).await)
     }
 
     async fn list_devices(
         &self,
         request: Request<ListDevicesRequest>,
     ) -> Result<Response<DeviceList>, Status> {
-        let (accounts, by, _) = self.device(request).await?;
-        answer(accounts.list_devices(&by).await)
+        let (accounts, caller, _) = self.authenticate(request).await?;
+        to_response(accounts.list_devices(&caller).await)
     }
 
     async fn set_push_target(
         &self,
         request: Request<SetPushTargetRequest>,
     ) -> Result<Response<SetPushTargetResponse>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        let set = accounts.set_push_target(&by, request).await;
-        answer(set.map(|()| SetPushTargetResponse {}))
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        let result = accounts.set_push_target(&caller, request).await;
+        to_response(result.map(|()| SetPushTargetResponse {}))
     }
 
     async fn rename_device(
         &self,
         request: Request<RenameDeviceRequest>,
     ) -> Result<Response<RenameDeviceResponse>, Status> {
-        let (accounts, by, request) = self.manager(request).await?;
-        let renamed = accounts.rename_device(&by, request).await;
-        answer(renamed.map(|()| RenameDeviceResponse {}))
+        let (accounts, caller, request) = self.authenticate_manager(request).await?;
+        let renamed = accounts.rename_device(&caller, request).await;
+        to_response(renamed.map(|()| RenameDeviceResponse {}))
     }
 
     async fn remove_device(
         &self,
         request: Request<RemoveDeviceRequest>,
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
-        let (accounts, by, request) = self.manager(request).await?;
-        let removed = accounts.remove_device(&by, request).await;
-        answer(removed.map(|()| RemoveDeviceResponse {}))
+        let (accounts, caller, request) = self.authenticate_manager(request).await?;
+        let removed = accounts.remove_device(&caller, request).await;
+        to_response(removed.map(|()| RemoveDeviceResponse {}))
     }
 
     async fn set_blocked(
         &self,
         request: Request<SetBlockedRequest>,
     ) -> Result<Response<SetBlockedResponse>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        let set = accounts.set_blocked(&by, request).await;
-        answer(set.map(|()| SetBlockedResponse {}))
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        let result = accounts.set_blocked(&caller, request).await;
+        to_response(result.map(|()| SetBlockedResponse {}))
     }
 
     async fn list_blocked(
         &self,
         request: Request<ListBlockedRequest>,
     ) -> Result<Response<BlockedList>, Status> {
-        let (accounts, by, _) = self.device(request).await?;
-        answer(accounts.list_blocked(&by).await)
+        let (accounts, caller, _) = self.authenticate(request).await?;
+        to_response(accounts.list_blocked(&caller).await)
     }
 
     async fn list_contacts(
         &self,
         request: Request<ListContactsRequest>,
     ) -> Result<Response<ContactList>, Status> {
-        let (accounts, by, _) = self.device(request).await?;
-        answer(accounts.list_contacts(&by).await)
+        let (accounts, caller, _) = self.authenticate(request).await?;
+        to_response(accounts.list_contacts(&caller).await)
     }
 
     async fn set_contact(
         &self,
         request: Request<SetContactRequest>,
     ) -> Result<Response<SetContactResponse>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        let set = accounts.set_contact(&by, request).await;
-        answer(set.map(|()| SetContactResponse {}))
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        let result = accounts.set_contact(&caller, request).await;
+        to_response(result.map(|()| SetContactResponse {}))
     }
 
     async fn subscribe(
         &self,
         request: Request<SubscribeRequest>,
     ) -> Result<Response<SubscribeResponse>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        let told = accounts.subscribe(&by, request).await;
-        answer(told.map(|()| SubscribeResponse {}))
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        let result = accounts.subscribe(&caller, request).await;
+        to_response(result.map(|()| SubscribeResponse {}))
     }
 
     async fn find_contacts(
         &self,
         request: Request<FindContactsRequest>,
     ) -> Result<Response<FoundContacts>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.find_contacts(&by, request).await)
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.find_contacts(&caller, request).await)
     }
 
     async fn get_profile(
         &self,
         request: Request<GetProfileRequest>,
     ) -> Result<Response<Profile>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.get_profile(&by, &request.user).await)
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.get_profile(&caller, &request.user).await)
     }
 
     async fn get_profiles(
         &self,
         request: Request<GetProfilesRequest>,
     ) -> Result<Response<Profiles>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.get_profiles(&by, &request.users).await)
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.get_profiles(&caller, &request.users).await)
     }
 
     async fn set_profile(
         &self,
         request: Request<Profile>,
     ) -> Result<Response<SetProfileResponse>, Status> {
-        let (accounts, by, profile) = self.device(request).await?;
-        let set = accounts.set_profile(&by, profile).await;
-        answer(set.map(|()| SetProfileResponse {}))
+        let (accounts, caller, profile) = self.authenticate(request).await?;
+        let result = accounts.set_profile(&caller, profile).await;
+        to_response(result.map(|()| SetProfileResponse {}))
     }
 
     async fn create_group(
         &self,
         request: Request<CreateGroupRequest>,
     ) -> Result<Response<Group>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.create_group(&by, request).await)
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.create_group(&caller, request).await)
     }
 
     async fn change_group(
         &self,
         request: Request<ChangeGroupRequest>,
     ) -> Result<Response<ChangeGroupResponse>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        let changed = accounts.change_group(&by, request).await;
-        answer(changed.map(|()| ChangeGroupResponse {}))
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        let changed = accounts.change_group(&caller, request).await;
+        to_response(changed.map(|()| ChangeGroupResponse {}))
     }
 
     async fn create_group_invite(
         &self,
         request: Request<CreateGroupInviteRequest>,
     ) -> Result<Response<GroupInvite>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.create_group_invite(&by, &request.group).await)
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.create_group_invite(&caller, &request.group).await)
     }
 
     async fn join_group(
         &self,
         request: Request<JoinGroupRequest>,
     ) -> Result<Response<Group>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.join_group(&by, request).await)
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.join_group(&caller, request).await)
     }
 
     async fn get_group(
         &self,
         request: Request<GetGroupRequest>,
     ) -> Result<Response<Group>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.group(&by, &request.group).await)
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.group(&caller, &request.group).await)
     }
 
     async fn get_group_receipts(
         &self,
         request: Request<GetGroupReceiptsRequest>,
     ) -> Result<Response<GroupReceipts>, Status> {
-        let (accounts, by, request) = self.device(request).await?;
-        answer(accounts.group_receipts(&by, request).await)
+        let (accounts, caller, request) = self.authenticate(request).await?;
+        to_response(accounts.group_receipts(&caller, request).await)
     }
 
     async fn list_groups(
         &self,
         request: Request<ListGroupsRequest>,
     ) -> Result<Response<GroupList>, Status> {
-        let (accounts, by, _) = self.device(request).await?;
-        answer(accounts.list_groups(&by).await)
+        let (accounts, caller, _) = self.authenticate(request).await?;
+        to_response(accounts.list_groups(&caller).await)
     }
 
     async fn set_registration_lock(
         &self,
         request: Request<SetRegistrationLockRequest>,
     ) -> Result<Response<SetRegistrationLockResponse>, Status> {
-        let (accounts, by, request) = self.manager(request).await?;
-        let set = accounts.set_registration_lock(&by, request).await;
-        answer(set.map(|()| SetRegistrationLockResponse {}))
+        let (accounts, caller, request) = self.authenticate_manager(request).await?;
+        let result = accounts.set_registration_lock(&caller, request).await;
+        to_response(result.map(|()| SetRegistrationLockResponse {}))
     }
 
     async fn delete_account(
         &self,
         request: Request<DeleteAccountRequest>,
     ) -> Result<Response<DeleteAccountResponse>, Status> {
-        let (accounts, by, request) = self.manager(request).await?;
-        let deleted = accounts.delete_account(&by, request).await;
-        answer(deleted.map(|()| DeleteAccountResponse {}))
+        let (accounts, caller, request) = self.authenticate_manager(request).await?;
+        let deleted = accounts.delete_account(&caller, request).await;
+        to_response(deleted.map(|()| DeleteAccountResponse {}))
     }
 }
 
 /// The credential in a call's metadata.
-fn credential(metadata: &MetadataMap) -> Result<Credential, Status> {
+fn parse_credential(metadata: &MetadataMap) -> Result<Credential, Status> {
     let header = metadata.get("authorization");
     let header = header.and_then(|value| value.to_str().ok());
     header.and_then(Credential::from_header).ok_or_else(|| {
-        let why = "this call needs the metadata `authorization: Basic BASE64`, of USER/DEVICE:KEY";
-        status_of(&client_errors::last(Code::Unauthenticated, why))
+        let reason =
+            "this call needs the metadata `authorization: Basic BASE64`, of USER/DEVICE:KEY";
+        to_status(&client_errors::permanent(Code::Unauthenticated, reason))
     })
 }
 
-fn answer<T>(result: Result<T, v1::Error>) -> Result<Response<T>, Status> {
-    result.map(Response::new).map_err(|error| status_of(&error))
+fn to_response<T>(result: Result<T, v1::Error>) -> Result<Response<T>, Status> {
+    result.map(Response::new).map_err(|error| to_status(&error))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hyper::server::conn::http2::Builder;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use roost_cluster::listener::http2::Http2;
+use roost_cluster::listener::http2::Http2Server;
 use roost_cluster::listener::{KEEP_ALIVE_INTERVAL, Listener};
 use rustls::ServerConfig;
 use tokio::runtime::Handle;
@@ -36,12 +36,12 @@ pub(crate) async fn serve(
         // The table shortens the headers of later calls, but a session is a single call.
         .header_table_size(0);
     let stopped = stopping.child_token();
-    let http2 = Http2::new(http2, routes, tls, stopping);
+    let http2 = Http2Server::new(http2, routes, tls, stopping);
     let connections = TaskTracker::new();
-    let (tasks, until) = (connections.clone(), stopped.clone());
+    let (tasks, stop) = (connections.clone(), stopped.clone());
     let accepting = async move {
-        let serve = move |stream, place| http2.clone().connection(stream, place);
-        listener.accept(tasks, until, serve).await;
+        let serve = move |stream, permit| http2.clone().serve_connection(stream, permit);
+        listener.accept(tasks, stop, serve).await;
     };
     // Also stops accepting when this call is dropped: a runtime waits for its blocking threads when it ends.
     let _accepting = stopped.drop_guard();
@@ -60,7 +60,9 @@ pub(crate) async fn serve(
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use roost_cluster::listener::{Bounds, Connection, REQUESTS_MAX, STRANGERS_REQUESTS_MAX};
+    use roost_cluster::listener::{
+        Connection, ListenerLimits, REQUESTS_MAX, UNAUTHENTICATED_REQUESTS_MAX,
+    };
     use tokio::time::timeout;
     use tonic::service::interceptor::InterceptedService;
     use tonic::transport::Endpoint;
@@ -70,24 +72,24 @@ mod tests {
     use super::*;
 
     /// Time-out for steps that must not wait for anything.
-    const SOON: Duration = Duration::from_secs(10);
+    const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
     /// Goal: streams that never end are limited, also after a login. The listener ends when the
     /// calls have ended.
     #[tokio::test]
-    async fn a_connection_has_few_open_calls_before_and_after_its_login() {
+    async fn limits_concurrent_calls_before_and_after_login() {
         const CALLS: usize = 300;
-        let bounds = Bounds {
+        let limits = ListenerLimits {
             connections_max: 1,
-            first_request_within: SOON,
+            first_request_timeout: STEP_TIMEOUT,
         };
-        let listener = Listener::bind("client", ([127, 0, 0, 1], 0).into(), bounds).unwrap();
+        let listener = Listener::bind("client", ([127, 0, 0, 1], 0).into(), limits).unwrap();
         let server = format!("http://{}", listener.address().unwrap());
         let stopping = CancellationToken::new();
         let (_reporter, health) = tonic_health::server::health_reporter();
         let log_in = |request: tonic::Request<()>| {
             if request.metadata().contains_key("known") {
-                Connection::of(request.extensions()).has_logged_in();
+                Connection::from_extensions(request.extensions()).record_login();
             }
             Ok(request)
         };
@@ -97,10 +99,10 @@ mod tests {
         let channel = Endpoint::from_shared(server).unwrap().connect().await;
         let mut client = HealthClient::new(channel.unwrap());
         let mut open = Vec::new();
-        for expected in [STRANGERS_REQUESTS_MAX, REQUESTS_MAX] {
+        for expected in [UNAUTHENTICATED_REQUESTS_MAX, REQUESTS_MAX] {
             for _ in 0..CALLS {
                 let call = client.watch(HealthCheckRequest::default());
-                open.extend(timeout(SOON, call).await.expect("no delay"));
+                open.extend(timeout(STEP_TIMEOUT, call).await.expect("no delay"));
             }
             assert_eq!(open.len(), expected as usize);
             open.clear();
@@ -116,6 +118,9 @@ mod tests {
         }
         drop((open, client));
         stopping.cancel();
-        timeout(SOON, serving).await.expect("it ends").unwrap();
+        timeout(STEP_TIMEOUT, serving)
+            .await
+            .expect("it ends")
+            .unwrap();
     }
 }

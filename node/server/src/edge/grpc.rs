@@ -7,25 +7,25 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use roost_base::telemetry::Throttle;
 use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
-use roost_messaging::service_handle::Gate;
-use roost_messaging::session::Broken;
+use roost_messaging::service_handle::ServiceHandle;
+use roost_messaging::session::FrameReadError;
 use roost_proto::status::is_malformed;
 use roost_proto::v1::messaging_server::Messaging;
 use roost_proto::v1::{ClientFrame, Code, ServerFrame};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::status_of;
+use super::to_status;
 
 /// The messaging service.
 pub struct MessagingService {
-    gate: Arc<Gate>,
+    services: Arc<ServiceHandle>,
 }
 
 impl MessagingService {
     /// Rejects sessions until the node has joined its cluster.
     #[must_use]
-    pub fn new(gate: Arc<Gate>) -> Self {
-        Self { gate }
+    pub fn new(services: Arc<ServiceHandle>) -> Self {
+        Self { services }
     }
 }
 
@@ -37,29 +37,32 @@ impl Messaging for MessagingService {
         &self,
         request: Request<Streaming<ClientFrame>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let sessions = self.gate.sessions().map_err(|error| status_of(&error))?;
-        let connection = Connection::of(request.extensions());
-        let frames = sessions.spawn(request.into_inner().map_err(broken), connection);
+        let sessions = self
+            .services
+            .sessions()
+            .map_err(|error| to_status(&error))?;
+        let connection = Connection::from_extensions(request.extensions());
+        let frames = sessions.spawn(request.into_inner().map_err(classify_error), connection);
         Ok(Response::new(Box::pin(frames.map(Ok))))
     }
 }
 
 /// Why a client's stream ended: an undecodable frame, or a broken connection.
-fn broken(status: Status) -> Broken {
+fn classify_error(status: Status) -> FrameReadError {
     static MALFORMED: Throttle = Throttle::new();
     if !is_malformed(&status) {
-        return Broken::Connection;
+        return FrameReadError::Connection;
     }
     let code = match status.code() {
         tonic::Code::OutOfRange => Code::TooLarge,
         _ => Code::Invalid,
     };
     // The decoder's message may contain bytes of the frame. It is sent to the client and not logged.
-    if let Some(frames) = MALFORMED.count() {
+    if let Some(frames) = MALFORMED.record() {
         let code = code.as_str_name();
         tracing::warn!(frames, code, "clients sent frames that cannot be decoded");
     }
-    Broken::Frame(client_errors::last(code, status.message()))
+    FrameReadError::Frame(client_errors::permanent(code, status.message()))
 }
 
 #[cfg(test)]
@@ -70,10 +73,10 @@ mod tests {
 
     /// Goal: only errors of the decoder count as the client's fault. Method: statuses as tonic makes them.
     #[test]
-    fn a_connection_that_breaks_is_no_malformed_frame() {
-        let code = |status| match broken(status) {
-            Broken::Frame(error) => Some(error.code()),
-            Broken::Connection => None,
+    fn connection_error_is_not_reported_as_malformed_frame() {
+        let code = |status| match classify_error(status) {
+            FrameReadError::Frame(error) => Some(error.code()),
+            FrameReadError::Connection => None,
         };
         assert_eq!(
             code(Status::internal("invalid varint")),

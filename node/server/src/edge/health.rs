@@ -15,8 +15,8 @@ use axum::routing::get;
 use hyper::server::conn::http1::Builder;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use roost_base::metrics::Exposition;
-use roost_cluster::listener::{Connection, Listener, requests};
-use roost_messaging::service_handle::Gate;
+use roost_cluster::listener::{Connection, Listener, request_service};
+use roost_messaging::service_handle::ServiceHandle;
 use tokio::runtime::{Builder as Runtime, Handle};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -24,11 +24,11 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 /// The bound port, in its thread.
-pub(crate) struct Port {
-    begin: oneshot::Sender<(Router, CancellationToken)>,
+pub(crate) struct HealthPort {
+    start: oneshot::Sender<(Router, CancellationToken)>,
 }
 
-impl Port {
+impl HealthPort {
     /// Starts the thread, which binds the port.
     ///
     /// # Errors
@@ -36,16 +36,16 @@ impl Port {
     pub(crate) fn bind(
         bind: impl FnOnce() -> anyhow::Result<Listener> + Send + 'static,
     ) -> anyhow::Result<Self> {
-        let (begin, begun) = oneshot::channel();
-        let (bound, is_bound) = mpsc::channel();
+        let (start, started) = oneshot::channel();
+        let (bind_tx, bind_rx) = mpsc::channel();
         // The port belongs to the runtime in which it is bound.
         let run = async move {
             let listener = match bind() {
                 Ok(listener) => listener,
-                Err(error) => return drop(bound.send(Err(error))),
+                Err(error) => return drop(bind_tx.send(Err(error))),
             };
-            drop(bound.send(Ok(())));
-            if let Ok((routes, stopping)) = begun.await {
+            drop(bind_tx.send(Ok(())));
+            if let Ok((routes, stopping)) = started.await {
                 serve(listener, routes, stopping).await;
             }
         };
@@ -56,65 +56,77 @@ impl Port {
                 Err(error) => tracing::error!(%error, "the port for health cannot be served"),
             },
         )?;
-        is_bound
+        bind_rx
             .recv()
             .context("the thread of the port for health has ended")??;
-        Ok(Self { begin })
+        Ok(Self { start })
     }
 
     /// Answers requests until `stopping` is cancelled. Must be called in the node's runtime.
-    pub(crate) fn serve(self, gate: Arc<Gate>, stopping: CancellationToken) {
-        drop(self.begin.send((routes(gate), stopping)));
+    pub(crate) fn serve(self, services: Arc<ServiceHandle>, stopping: CancellationToken) {
+        drop(self.start.send((routes(services), stopping)));
     }
 }
 
 /// The node whose health is asked for.
 #[derive(Clone)]
-struct Probed {
-    gate: Arc<Gate>,
+struct ProbeState {
+    services: Arc<ServiceHandle>,
     /// The node's own threads.
-    node: Handle,
+    runtime: Handle,
 }
 
-impl Probed {
+impl ProbeState {
     /// Asks in one of the node's threads, because the answer may need a lock that another one holds while it waits for the disk.
-    async fn in_node<T: Send + 'static>(
+    async fn run_on_node<T: Send + 'static>(
         self,
-        ask: impl FnOnce(&Gate) -> T + Send + 'static,
+        query: impl FnOnce(&ServiceHandle) -> T + Send + 'static,
     ) -> Result<T, StatusCode> {
-        let response = self.node.spawn(async move { ask(&self.gate) }).await;
+        let response = self
+            .runtime
+            .spawn(async move { query(&self.services) })
+            .await;
         response.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
     }
 }
 
 /// `/healthz`, `/readyz` and `/metrics`.
-fn routes(gate: Arc<Gate>) -> Router {
+fn routes(services: Arc<ServiceHandle>) -> Router {
     Router::new()
         .route(
             "/healthz",
-            get(async |State(probed): State<Probed>| answer(probed.gate.context.liveness())),
+            get(async |State(state): State<ProbeState>| {
+                probe_response(state.services.context.liveness())
+            }),
         )
         .route(
             "/readyz",
-            get(async |State(probed): State<Probed>| {
-                probed.in_node(|gate| answer(gate.readiness())).await
+            get(async |State(state): State<ProbeState>| {
+                state
+                    .run_on_node(|services| probe_response(services.readiness()))
+                    .await
             }),
         )
         .route(
             "/metrics",
-            get(async |State(probed): State<Probed>| {
-                let render = |gate: &Gate| gate.context.metrics.as_ref().map(Exposition::render);
-                probed.in_node(render).await.map(Option::unwrap_or_default)
+            get(async |State(state): State<ProbeState>| {
+                let render = |services: &ServiceHandle| {
+                    services.context.metrics.as_ref().map(Exposition::render)
+                };
+                state
+                    .run_on_node(render)
+                    .await
+                    .map(Option::unwrap_or_default)
             }),
         )
         // Only a request with a route counts as valid.
         .route_layer(map_request(async |request: Request| {
-            Connection::of(request.extensions()).has_asked();
+            Connection::from_extensions(request.extensions()).record_request();
             request
         }))
-        .with_state(Probed {
-            gate,
-            node: Handle::current(),
+        .with_state(ProbeState {
+            services,
+            runtime: Handle::current(),
         })
 }
 
@@ -125,7 +137,7 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
     let (routes, connections) = (Routes::from(routes), TaskTracker::new());
     let stopped = stopping.clone();
     let serve = move |stream, permit| {
-        let requests = requests(routes.clone(), permit, None);
+        let requests = request_service(routes.clone(), permit, None);
         let serving = http1.serve_connection(TokioIo::new(stream), requests);
         let stopping = stopping.clone();
         async move {
@@ -139,10 +151,10 @@ async fn serve(listener: Listener, routes: Router, stopping: CancellationToken) 
     connections.wait().await;
 }
 
-fn answer(probe: Result<(), String>) -> (StatusCode, String) {
+fn probe_response(probe: Result<(), String>) -> (StatusCode, String) {
     match probe {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
 }
 
@@ -154,36 +166,36 @@ mod tests {
     use std::net::TcpStream;
     use std::time::Duration;
 
-    use roost_cluster::listener::Bounds;
-    use roost_cluster::testing::{Script, replicas};
+    use roost_cluster::listener::ListenerLimits;
+    use roost_cluster::testing::{MockPeers, replicas};
 
     use super::*;
 
     /// Goal: a node whose disk hangs is not killed before the disk can recover. Method: the only thread of the node waits.
     #[test]
-    fn health_is_answered_while_all_threads_of_the_node_wait() {
+    fn healthz_responds_while_all_node_threads_are_blocked() {
         let mut node = Runtime::new_multi_thread();
         let node = node.worker_threads(1).enable_all().build().unwrap();
-        let (address, bound) = mpsc::channel();
-        let port = Port::bind(move || {
-            let bounds = Bounds {
+        let (address, address_rx) = mpsc::channel();
+        let port = HealthPort::bind(move || {
+            let limits = ListenerLimits {
                 connections_max: 1,
-                first_request_within: Duration::from_secs(10),
+                first_request_timeout: Duration::from_secs(10),
             };
-            let listener = Listener::bind("http", ([127, 0, 0, 1], 0).into(), bounds)?;
+            let listener = Listener::bind("http", ([127, 0, 0, 1], 0).into(), limits)?;
             address.send(listener.address()?)?;
             Ok(listener)
         });
-        let (release, waits) = mpsc::channel::<()>();
+        let (release, blocked) = mpsc::channel::<()>();
         node.block_on(async {
-            let replicas = replicas(&Arc::new(Script::new(|_, _| None)));
-            let gate = Arc::new(Gate::new(Arc::clone(&replicas.context)));
-            port.unwrap().serve(gate, CancellationToken::new());
+            let replicas = replicas(&Arc::new(MockPeers::new(|_, _| None)));
+            let services = Arc::new(ServiceHandle::new(Arc::clone(&replicas.context)));
+            port.unwrap().serve(services, CancellationToken::new());
         });
-        drop(node.spawn(async move { waits.recv() }));
-        let mut connection = TcpStream::connect(bound.recv().unwrap()).unwrap();
-        let limit = Duration::from_secs(10);
-        connection.set_read_timeout(Some(limit)).unwrap();
+        drop(node.spawn(async move { blocked.recv() }));
+        let mut connection = TcpStream::connect(address_rx.recv().unwrap()).unwrap();
+        let timeout = Duration::from_secs(10);
+        connection.set_read_timeout(Some(timeout)).unwrap();
         connection
             .write_all(b"GET /healthz HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
             .unwrap();

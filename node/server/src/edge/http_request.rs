@@ -10,56 +10,56 @@ use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts::{Accounts, Credential, Identity};
 use roost_messaging::media::Media;
-use roost_messaging::service_handle::Gate;
+use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::Sessions;
 use roost_proto::v1::{self, Code};
 use serde_json::Value;
 
-pub(super) fn files(gate: &Gate) -> Result<&Arc<Media>, Rejected> {
-    gate.media().ok_or_else(early)
+pub(super) fn media_service(services: &ServiceHandle) -> Result<&Arc<Media>, HttpError> {
+    services.media().ok_or_else(not_ready)
 }
 
-fn accounts(gate: &Gate) -> Result<&Accounts, Rejected> {
-    Ok(&sessions(gate)?.accounts)
+fn accounts(services: &ServiceHandle) -> Result<&Accounts, HttpError> {
+    Ok(&sessions(services)?.accounts)
 }
 
-pub(super) fn sessions(gate: &Gate) -> Result<&Arc<Sessions>, Rejected> {
-    gate.sessions().map_err(|_| early())
+pub(super) fn sessions(services: &ServiceHandle) -> Result<&Arc<Sessions>, HttpError> {
+    services.sessions().map_err(|_| not_ready())
 }
 
-fn early() -> Rejected {
-    let why = "the node waits for its cluster";
-    Rejected(client_errors::retryable(Code::Unavailable, why, 0))
+fn not_ready() -> HttpError {
+    let reason = "the node waits for its cluster";
+    HttpError(client_errors::retryable(Code::Unavailable, reason, 0))
 }
 
 /// The device that asks, and the files.
-pub(super) async fn enter<'g>(
-    gate: &'g Gate,
+pub(super) async fn authenticate<'g>(
+    services: &'g ServiceHandle,
     connection: &Connection,
     headers: &HeaderMap,
-) -> Result<(Identity, &'g Arc<Media>), Rejected> {
-    let media = files(gate)?;
+) -> Result<(Identity, &'g Arc<Media>), HttpError> {
+    let media = media_service(services)?;
     let credential = headers.get(header::AUTHORIZATION);
     let credential = credential.and_then(|value| Credential::from_header(value.to_str().ok()?));
     let credential = credential.ok_or_else(|| {
-        let why = "this needs the header `authorization: Basic BASE64`, of USER/DEVICE:KEY";
-        Rejected(client_errors::last(Code::Unauthenticated, why))
+        let reason = "this needs the header `authorization: Basic BASE64`, of USER/DEVICE:KEY";
+        HttpError(client_errors::permanent(Code::Unauthenticated, reason))
     })?;
-    connection.has_asked();
-    let (by, _) = accounts(gate)?.log_in(connection, credential).await?;
-    Ok((by, media))
+    connection.record_request();
+    let (caller, _) = accounts(services)?.log_in(connection, credential).await?;
+    Ok((caller, media))
 }
 
 /// An error as a browser or a program sees it.
-pub(super) struct Rejected(pub(super) v1::Error);
+pub(super) struct HttpError(pub(super) v1::Error);
 
-impl From<v1::Error> for Rejected {
+impl From<v1::Error> for HttpError {
     fn from(error: v1::Error) -> Self {
         Self(error)
     }
 }
 
-impl IntoResponse for Rejected {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let error = self.0;
         let status = match error.code() {

@@ -20,51 +20,54 @@ use roost_cluster::listener::Connection;
 use roost_cluster::router::client_errors;
 use roost_messaging::accounts::Identity;
 use roost_messaging::media::{BlockPermit, File, Media, NewFile, Purpose, Transfer, Writer};
-use roost_messaging::service_handle::Gate;
+use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::v1::{Code, Error};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::http_request::{Rejected, enter, files};
+use super::http_request::{HttpError, authenticate, media_service};
 
-const VERSION: &str = "1.0.0";
-const RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");
-const OFFSET: HeaderName = HeaderName::from_static("upload-offset");
-const LENGTH: HeaderName = HeaderName::from_static("upload-length");
-const METHOD: HeaderName = HeaderName::from_static("x-http-method-override");
-const METADATA: HeaderName = HeaderName::from_static("upload-metadata");
+const TUS_VERSION: &str = "1.0.0";
+const TUS_RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");
+const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
+const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
+const METHOD_OVERRIDE: HeaderName = HeaderName::from_static("x-http-method-override");
+const UPLOAD_METADATA: HeaderName = HeaderName::from_static("upload-metadata");
 const OFFSET_STREAM: &str = "application/offset+octet-stream";
 
 /// Bytes that are gathered before they go to the nodes.
-const GATHERED_BYTES: usize = BLOCK_BYTES / 2;
+const UPLOAD_BUFFER_BYTES: usize = BLOCK_BYTES / 2;
 /// Blocks of a download that are read at the same time.
 const READ_AHEAD: usize = 2;
 /// A client that sends nothing for this long has to continue its upload with a new request.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the requests need.
-type Files = State<Arc<Gate>>;
+type AppState = State<Arc<ServiceHandle>>;
 
 /// The path below which clients reach this port. Empty at the root.
 #[derive(Clone)]
 struct BasePath(Arc<str>);
 
 /// `/media`, for the ports of all clients. The locations of uploads start with `base_path`.
-pub(crate) fn routes(gate: Arc<Gate>, base_path: &str) -> axum::Router {
+pub(crate) fn routes(services: Arc<ServiceHandle>, base_path: &str) -> axum::Router {
     let create = post(create).layer(Extension(BasePath(base_path.into())));
-    let file = get(download).head(look).patch(append).delete(forget);
-    let file = file.post(do_as_header_says);
+    let file = get(download)
+        .head(upload_status)
+        .patch(append)
+        .delete(delete_file);
+    let file = file.post(override_method);
     axum::Router::new()
-        .route("/media", create.options(describe))
+        .route("/media", create.options(tus_options))
         .route("/media/{owner}/{id}", file)
         .route("/media/{owner}/{id}/release", post(release))
         .route(
             "/files/{owner}/{id}/{until_ms}/{proof}/{name}",
-            get(download_linked).put(upload_linked).options(allow),
+            get(download_by_link).put(upload_by_link).options(preflight),
         )
-        .with_state(gate)
+        .with_state(services)
 }
 
 /// The path of a link, as [`Media::link`] makes it.
@@ -79,80 +82,83 @@ struct Link {
 impl Link {
     /// The file, on behalf of its owner. The proof in a valid link counts as a login of its connection, so that the transfer may take
     /// its time.
-    async fn follow(
+    async fn resolve(
         &self,
         media: &Media,
         purpose: Purpose,
         connection: &Connection,
-    ) -> Result<(File, Identity), Rejected> {
+    ) -> Result<(File, Identity), HttpError> {
         let parts = (
             &self.owner[..],
             &self.id[..],
             self.until_ms,
             &self.proof[..],
         );
-        let found = media.follow(purpose, parts).await?;
-        connection.has_logged_in();
+        let found = media.resolve_link(purpose, parts).await?;
+        connection.record_login();
         Ok(found)
     }
 }
 
 /// Pages of other hosts may use links, because they contain their own proof.
-const FOR_ALL: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
+const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
-async fn allow() -> impl IntoResponse {
+async fn preflight() -> impl IntoResponse {
     let headers = [
-        FOR_ALL,
+        ALLOW_ANY_ORIGIN,
         (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, PUT"),
         (header::ACCESS_CONTROL_ALLOW_HEADERS, "content-type"),
     ];
     (StatusCode::NO_CONTENT, headers)
 }
 
-async fn download_linked(
-    State(gate): Files,
+async fn download_by_link(
+    State(services): AppState,
     Extension(connection): Extension<Connection>,
     Path(link): Path<Link>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Rejected> {
-    let media = files(&gate)?;
-    let (file, _) = link.follow(media, Purpose::Download, &connection).await?;
-    let transfer = media.transfer_by_link(&link.owner, &connection)?;
-    let content = content_of(media, file, transfer, &headers).await?;
-    Ok(([FOR_ALL], content))
+) -> Result<impl IntoResponse, HttpError> {
+    let media = media_service(&services)?;
+    let (file, _) = link.resolve(media, Purpose::Download, &connection).await?;
+    let transfer = media.start_link_transfer(&link.owner, &connection)?;
+    let content = file_response(media, file, transfer, &headers).await?;
+    Ok(([ALLOW_ANY_ORIGIN], content))
 }
 
 /// Takes a whole file in one request.
-async fn upload_linked(
-    State(gate): Files,
+async fn upload_by_link(
+    State(services): AppState,
     Extension(connection): Extension<Connection>,
     Path(link): Path<Link>,
     body: Body,
-) -> Result<impl IntoResponse, Rejected> {
-    let media = files(&gate)?;
-    let (file, by) = link.follow(media, Purpose::Upload, &connection).await?;
+) -> Result<impl IntoResponse, HttpError> {
+    let media = media_service(&services)?;
+    let (file, caller) = link.resolve(media, Purpose::Upload, &connection).await?;
     if file.row.is_complete {
-        return Ok((StatusCode::FORBIDDEN, [FOR_ALL]));
+        return Ok((StatusCode::FORBIDDEN, [ALLOW_ANY_ORIGIN]));
     }
-    let _transfer = media.transfer_by_link(&link.owner, &connection)?;
-    let mut writer = media.write(by, file, 0);
-    take(&mut writer, body).await?;
+    let _transfer = media.start_link_transfer(&link.owner, &connection)?;
+    let mut writer = media.write(caller, file, 0);
+    store_body(&mut writer, body).await?;
     if !writer.is_complete() {
         return Err(invalid("there are fewer bytes than announced"));
     }
     writer.finish().await?;
-    Ok((StatusCode::CREATED, [FOR_ALL]))
+    Ok((StatusCode::CREATED, [ALLOW_ANY_ORIGIN]))
 }
 
-fn invalid(why: &str) -> Rejected {
-    Rejected(client_errors::last(Code::Invalid, why))
+fn invalid(reason: &str) -> HttpError {
+    HttpError(client_errors::permanent(Code::Invalid, reason))
 }
 
-async fn describe(State(gate): Files) -> impl IntoResponse {
-    let bytes_max = gate.context.settings().media.file_bytes_max;
+async fn tus_options(State(services): AppState) -> impl IntoResponse {
+    let bytes_max = services.context.settings().media.file_bytes_max;
     let headers = [
-        (RESUMABLE, VERSION.to_owned()),
-        (HeaderName::from_static("tus-version"), VERSION.to_owned()),
+        (TUS_RESUMABLE, TUS_VERSION.to_owned()),
+        (
+            HeaderName::from_static("tus-version"),
+            TUS_VERSION.to_owned(),
+        ),
         (
             HeaderName::from_static("tus-extension"),
             "creation,termination".to_owned(),
@@ -168,96 +174,100 @@ async fn describe(State(gate): Files) -> impl IntoResponse {
 /// Begins an upload. `Upload-Metadata` may have `filetype`, `to` (the user or group that may read the file) and `sha256` (in
 /// hexadecimal digits).
 async fn create(
-    State(gate): Files,
+    State(services): AppState,
     Extension(BasePath(base_path)): Extension<BasePath>,
     Extension(connection): Extension<Connection>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Rejected> {
-    let (by, media) = enter(&gate, &connection, &headers).await?;
-    let size = number(&headers, &LENGTH);
+) -> Result<impl IntoResponse, HttpError> {
+    let (caller, media) = authenticate(&services, &connection, &headers).await?;
+    let size = parse_number_header(&headers, &UPLOAD_LENGTH);
     let size = size.ok_or_else(|| invalid("an upload needs the header Upload-Length"))?;
-    let about = metadata(&headers).ok_or_else(|| invalid("Upload-Metadata cannot be read"))?;
-    let field = |name| about.get(name).cloned().unwrap_or_default();
-    let digest = bytes_of(&field("sha256")).ok_or_else(|| invalid("sha256 has other digits"))?;
+    let upload_metadata =
+        parse_metadata(&headers).ok_or_else(|| invalid("Upload-Metadata cannot be read"))?;
+    let field = |name| upload_metadata.get(name).cloned().unwrap_or_default();
+    let digest = decode_hex(&field("sha256")).ok_or_else(|| invalid("sha256 has other digits"))?;
     let new = NewFile {
         size,
-        kind: field("filetype"),
+        media_type: field("filetype"),
         reader: field("to"),
         digest: digest.into(),
     };
-    let id = media.begin(&by, new).await?;
-    let place = format!("{base_path}/media/{}/{id}", by.user);
-    let headers = [(header::LOCATION, place), (RESUMABLE, VERSION.to_owned())];
+    let id = media.begin_upload(&caller, new).await?;
+    let location = format!("{base_path}/media/{}/{id}", caller.user);
+    let headers = [
+        (header::LOCATION, location),
+        (TUS_RESUMABLE, TUS_VERSION.to_owned()),
+    ];
     Ok((StatusCode::CREATED, headers))
 }
 
 /// Says how much of an upload is there.
-async fn look(
-    State(gate): Files,
+async fn upload_status(
+    State(services): AppState,
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Rejected> {
-    let (by, media) = enter(&gate, &connection, &headers).await?;
-    let file = media.find(&by, &owner, &id).await?;
+) -> Result<impl IntoResponse, HttpError> {
+    let (caller, media) = authenticate(&services, &connection, &headers).await?;
+    let file = media.find(&caller, &owner, &id).await?;
     let headers = [
-        (OFFSET, media.stored(&file).await?.to_string()),
-        (LENGTH, file.row.size.to_string()),
+        (UPLOAD_OFFSET, media.stored_bytes(&file).await?.to_string()),
+        (UPLOAD_LENGTH, file.row.size.to_string()),
         (header::CACHE_CONTROL, "no-store".to_owned()),
-        (RESUMABLE, VERSION.to_owned()),
+        (TUS_RESUMABLE, TUS_VERSION.to_owned()),
     ];
     Ok((StatusCode::OK, headers))
 }
 
 /// Continues an upload. The answer to the last bytes means that the file is on the disks of a majority.
 async fn append(
-    State(gate): Files,
+    State(services): AppState,
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Rejected> {
-    let (by, media) = enter(&gate, &connection, &headers).await?;
+) -> Result<Response, HttpError> {
+    let (caller, media) = authenticate(&services, &connection, &headers).await?;
     let kind = headers.get(header::CONTENT_TYPE);
     if kind.is_none_or(|kind| kind != OFFSET_STREAM) {
         return Ok(StatusCode::UNSUPPORTED_MEDIA_TYPE.into_response());
     }
-    let file = media.find(&by, &owner, &id).await?;
-    if by.user.as_str() != owner || file.row.is_complete {
+    let file = media.find(&caller, &owner, &id).await?;
+    if caller.user.as_str() != owner || file.row.is_complete {
         return Ok(StatusCode::FORBIDDEN.into_response());
     }
-    let stored = media.stored(&file).await?;
-    if number(&headers, &OFFSET) != Some(stored) {
-        return Ok((StatusCode::CONFLICT, [(OFFSET, stored.to_string())]).into_response());
+    let stored = media.stored_bytes(&file).await?;
+    if parse_number_header(&headers, &UPLOAD_OFFSET) != Some(stored) {
+        return Ok((StatusCode::CONFLICT, [(UPLOAD_OFFSET, stored.to_string())]).into_response());
     }
-    let _transfer = media.transfer(by.user.to_string(), &connection)?;
-    let mut writer = media.write(by, file, stored);
-    take(&mut writer, body).await?;
+    let _transfer = media.start_transfer(caller.user.to_string(), &connection)?;
+    let mut writer = media.write(caller, file, stored);
+    store_body(&mut writer, body).await?;
     let offset = writer.offset;
     if writer.is_complete() {
         writer.finish().await?;
     }
     let headers = [
-        (OFFSET, offset.to_string()),
-        (RESUMABLE, VERSION.to_owned()),
+        (UPLOAD_OFFSET, offset.to_string()),
+        (TUS_RESUMABLE, TUS_VERSION.to_owned()),
     ];
     Ok((StatusCode::NO_CONTENT, headers).into_response())
 }
 
 /// For clients that can send no `PATCH` or `DELETE`, the header names the method.
-async fn do_as_header_says(
-    gate: Files,
+async fn override_method(
+    services: AppState,
     connection: Extension<Connection>,
     path: Path<(String, String)>,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    let method = headers.get(METHOD).cloned();
+    let method = headers.get(METHOD_OVERRIDE).cloned();
     match method.as_ref().map(HeaderValue::as_bytes) {
-        Some(b"PATCH") => append(gate, connection, path, headers, body)
+        Some(b"PATCH") => append(services, connection, path, headers, body)
             .await
             .into_response(),
-        Some(b"DELETE") => forget(gate, connection, path, headers)
+        Some(b"DELETE") => delete_file(services, connection, path, headers)
             .await
             .into_response(),
         _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),
@@ -265,91 +275,92 @@ async fn do_as_header_says(
 }
 
 /// Stores what a request brings, until it ends or breaks.
-async fn take(writer: &mut Writer, body: Body) -> Result<(), Rejected> {
-    let (mut body, mut gathered) = (body.into_data_stream(), BytesMut::new());
+async fn store_body(writer: &mut Writer, body: Body) -> Result<(), HttpError> {
+    let (mut body, mut buffer) = (body.into_data_stream(), BytesMut::new());
     loop {
         // What came before an error is kept, so that the client need not send it again.
-        let next = timeout(SILENCE_MAX, body.next()).await;
-        let (bytes, is_over) = match next {
+        let next = timeout(UPLOAD_IDLE_TIMEOUT, body.next()).await;
+        let (bytes, is_done) = match next {
             Ok(Some(Ok(bytes))) => (bytes, false),
             Ok(Some(Err(_)) | None) | Err(_) => (Bytes::new(), true),
         };
-        gathered.extend_from_slice(&bytes);
-        while gathered.len() >= GATHERED_BYTES || (is_over && !gathered.is_empty()) {
-            let length = gathered.len().min(GATHERED_BYTES);
-            writer.write(gathered.split_to(length).freeze()).await?;
+        buffer.extend_from_slice(&bytes);
+        while buffer.len() >= UPLOAD_BUFFER_BYTES || (is_done && !buffer.is_empty()) {
+            let length = buffer.len().min(UPLOAD_BUFFER_BYTES);
+            writer.write(buffer.split_to(length).freeze()).await?;
         }
-        if is_over {
+        if is_done {
             return Ok(());
         }
     }
 }
 
-async fn forget(
-    State(gate): Files,
+async fn delete_file(
+    State(services): AppState,
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Rejected> {
-    let (by, media) = enter(&gate, &connection, &headers).await?;
-    media.find(&by, &owner, &id).await?;
-    if by.user.as_str() != owner {
+) -> Result<impl IntoResponse, HttpError> {
+    let (caller, media) = authenticate(&services, &connection, &headers).await?;
+    media.find(&caller, &owner, &id).await?;
+    if caller.user.as_str() != owner {
         return Ok(StatusCode::FORBIDDEN.into_response());
     }
-    media.forget(&by, &id).await?;
-    Ok((StatusCode::NO_CONTENT, [(RESUMABLE, VERSION)]).into_response())
+    media.delete_file(&caller, &id).await?;
+    Ok((StatusCode::NO_CONTENT, [(TUS_RESUMABLE, TUS_VERSION)]).into_response())
 }
 
 /// Notes that the device has the file, or does not want it.
 async fn release(
-    State(gate): Files,
+    State(services): AppState,
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<impl IntoResponse, Rejected> {
-    let (by, media) = enter(&gate, &connection, &headers).await?;
-    media.release(&by, &owner, &id).await?;
+) -> Result<impl IntoResponse, HttpError> {
+    let (caller, media) = authenticate(&services, &connection, &headers).await?;
+    media.release(&caller, &owner, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn download(
-    State(gate): Files,
+    State(services): AppState,
     Extension(connection): Extension<Connection>,
     Path((owner, id)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<Response, Rejected> {
-    let (by, media) = enter(&gate, &connection, &headers).await?;
-    let file = media.find(&by, &owner, &id).await?;
-    let transfer = media.transfer(by.user.to_string(), &connection)?;
-    content_of(media, file, transfer, &headers).await
+) -> Result<Response, HttpError> {
+    let (caller, media) = authenticate(&services, &connection, &headers).await?;
+    let file = media.find(&caller, &owner, &id).await?;
+    let transfer = media.start_transfer(caller.user.to_string(), &connection)?;
+    file_response(media, file, transfer, &headers).await
 }
 
 /// The answer with a file, or the wanted part of it.
-async fn content_of(
+async fn file_response(
     media: &Arc<Media>,
     file: File,
     transfer: Transfer,
     headers: &HeaderMap,
-) -> Result<Response, Rejected> {
+) -> Result<Response, HttpError> {
     if !file.row.is_complete {
-        return Err(Rejected(client_errors::last(
+        return Err(HttpError(client_errors::permanent(
             Code::NotFound,
             "the upload has not ended",
         )));
     }
     let size = file.row.size;
     let digits = file.row.digest.iter().map(|byte| format!("{byte:02x}"));
-    let tag = format!("\"{}\"", digits.collect::<String>());
-    let given = |name| {
+    let etag = format!("\"{}\"", digits.collect::<String>());
+    let header_value = |name| {
         headers
             .get(name)
             .and_then(|value: &HeaderValue| value.to_str().ok())
     };
-    if given(header::IF_NONE_MATCH) == Some(&tag) {
-        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, tag)]).into_response());
+    if header_value(header::IF_NONE_MATCH) == Some(&etag) {
+        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
-    let range = given(header::RANGE).filter(|_| given(header::IF_RANGE).is_none_or(|it| it == tag));
-    let (status, range) = match range.and_then(|range| part(range, size)) {
+    let range = header_value(header::RANGE)
+        .filter(|_| header_value(header::IF_RANGE).is_none_or(|it| it == etag));
+    let (status, range) = match range.and_then(|range| parse_range(range, size)) {
         None => (StatusCode::OK, 0..size),
         Some(range) if range.is_empty() => {
             let headers = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
@@ -360,19 +371,19 @@ async fn content_of(
     let mut response = Response::builder()
         .status(status)
         .header(header::CONTENT_LENGTH, range.end - range.start)
-        .header(header::CONTENT_TYPE, shown_type(&file.row.r#type))
+        .header(header::CONTENT_TYPE, safe_content_type(&file.row.r#type))
         .header(header::ACCEPT_RANGES, "bytes")
-        .header(header::ETAG, tag)
+        .header(header::ETAG, etag)
         .header(header::CONTENT_DISPOSITION, "attachment")
         .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
         .header(header::CACHE_CONTROL, "private");
     if status == StatusCode::PARTIAL_CONTENT {
-        let shown = format!("bytes {}-{}/{size}", range.start, range.end - 1);
-        response = response.header(header::CONTENT_RANGE, shown);
+        let content_range = format!("bytes {}-{}/{size}", range.start, range.end - 1);
+        response = response.header(header::CONTENT_RANGE, content_range);
     }
-    let body = Body::from_stream(content(media, file, transfer, range).await?);
+    let body = Body::from_stream(stream_range(media, file, transfer, range).await?);
     response.body(body).map_err(|_| {
-        Rejected(client_errors::last(
+        HttpError(client_errors::permanent(
             Code::Internal,
             "the media type cannot be sent",
         ))
@@ -380,19 +391,19 @@ async fn content_of(
 }
 
 /// The media type as a browser may know it. Links are on the origin of the chat, where no script of a user may run.
-fn shown_type(given: &str) -> &str {
+fn safe_content_type(declared: &str) -> &str {
     // After a comma a browser would find another type.
-    let is_shown = |kind: &&str| {
-        let mut shown = ["image/", "audio/", "video/"].iter();
-        shown.any(|of| kind.starts_with(of)) && !kind.contains(',')
+    let is_safe = |kind: &&str| {
+        let mut prefixes = ["image/", "audio/", "video/"].iter();
+        prefixes.any(|prefix| kind.starts_with(prefix)) && !kind.contains(',')
     };
-    Some(given)
-        .filter(is_shown)
+    Some(declared)
+        .filter(is_safe)
         .unwrap_or("application/octet-stream")
 }
 
 /// The bytes of this range, block by block. The first block is read at once, so that an error can still be the answer.
-async fn content(
+async fn stream_range(
     media: &Arc<Media>,
     file: File,
     transfer: Transfer,
@@ -408,24 +419,25 @@ async fn content(
     let read = move |(number, permit): (u64, BlockPermit)| {
         let (media, file, range) = (Arc::clone(&media), Arc::clone(&file), range.clone());
         async move {
-            let bytes = media.read(&file, number).await?;
+            let bytes = media.read_block(&file, number).await?;
             let start = number * block;
-            let within = |at: u64| usize::try_from(at.saturating_sub(start)).unwrap_or(usize::MAX);
-            let end = within(range.end).min(bytes.len());
-            Ok(permit.hold(bytes.slice(within(range.start).min(end)..end)))
+            let block_offset =
+                |offset: u64| usize::try_from(offset.saturating_sub(start)).unwrap_or(usize::MAX);
+            let end = block_offset(range.end).min(bytes.len());
+            Ok(permit.hold(bytes.slice(block_offset(range.start).min(end)..end)))
         }
     };
-    let begin = read(reserve(first).await).await?;
+    let first_block = read(reserve(first).await).await?;
     let rest = stream::iter(first + 1..end).then(reserve);
     let rest = rest.map(read).buffered(READ_AHEAD);
-    let all = stream::iter([Ok(begin)]).chain(rest);
-    let all = all.map_err(|error| std::io::Error::other(error.message));
+    let blocks = stream::iter([Ok(first_block)]).chain(rest);
+    let blocks = blocks.map_err(|error| std::io::Error::other(error.message));
     // A task reads the blocks, because the server polls a body only while its client reads. The
     // task ends with the body, or when the connection drops the blocks that it waits for.
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
-        let mut all = std::pin::pin!(all);
-        while let Some(block) = all.next().await {
+        let mut blocks = std::pin::pin!(blocks);
+        while let Some(block) = blocks.next().await {
             if sender.send(block).await.is_err() {
                 return;
             }
@@ -435,7 +447,7 @@ async fn content(
 }
 
 /// Reads a `Range` header with a single range. `None` for others, which are ignored; empty if nothing of the range exists.
-fn part(range: &str, size: u64) -> Option<Range<u64>> {
+fn parse_range(range: &str, size: u64) -> Option<Range<u64>> {
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
     if first.is_empty() {
         let length: u64 = last.parse().ok()?;
@@ -449,13 +461,13 @@ fn part(range: &str, size: u64) -> Option<Range<u64>> {
     Some(first.min(end)..end)
 }
 
-fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+fn parse_number_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }
 
 /// Reads `Upload-Metadata`: names with values in base64, separated by commas.
-fn metadata(headers: &HeaderMap) -> Option<BTreeMap<String, String>> {
-    let Some(text) = headers.get(METADATA) else {
+fn parse_metadata(headers: &HeaderMap) -> Option<BTreeMap<String, String>> {
+    let Some(text) = headers.get(UPLOAD_METADATA) else {
         return Some(BTreeMap::new());
     };
     let pairs = text.to_str().ok()?.split(',').map(|pair| {
@@ -467,7 +479,7 @@ fn metadata(headers: &HeaderMap) -> Option<BTreeMap<String, String>> {
 }
 
 /// The bytes that hexadecimal digits stand for.
-fn bytes_of(digits: &str) -> Option<Vec<u8>> {
+fn decode_hex(digits: &str) -> Option<Vec<u8>> {
     let pairs = digits.as_bytes().chunks(2);
     let pairs = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     pairs.collect()
@@ -478,7 +490,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_cut_to_the_file() {
+    fn range_is_clamped_to_file_size() {
         for (range, expected) in [
             ("bytes=0-", Some(0..10)),
             ("bytes=3-5", Some(3..6)),
@@ -489,7 +501,7 @@ mod tests {
             ("bytes=1-2,4-5", None),
             ("lines=1-2", None),
         ] {
-            assert_eq!(part(range, 10), expected, "{range}");
+            assert_eq!(parse_range(range, 10), expected, "{range}");
         }
     }
 
@@ -497,13 +509,16 @@ mod tests {
     fn metadata_is_base64() {
         let mut headers = HeaderMap::new();
         headers.insert(
-            METADATA,
+            UPLOAD_METADATA,
             HeaderValue::from_static("filetype aW1hZ2UvanBlZw==,is_private"),
         );
-        let read = metadata(&headers).unwrap_or_default();
-        assert_eq!(read.get("filetype").map(String::as_str), Some("image/jpeg"));
-        assert_eq!(read.get("is_private").map(String::as_str), Some(""));
-        headers.insert(METADATA, HeaderValue::from_static("filetype ?"));
-        assert_eq!(metadata(&headers), None);
+        let parsed = parse_metadata(&headers).unwrap_or_default();
+        assert_eq!(
+            parsed.get("filetype").map(String::as_str),
+            Some("image/jpeg")
+        );
+        assert_eq!(parsed.get("is_private").map(String::as_str), Some(""));
+        headers.insert(UPLOAD_METADATA, HeaderValue::from_static("filetype ?"));
+        assert_eq!(parse_metadata(&headers), None);
     }
 }

@@ -15,7 +15,7 @@ pub(crate) mod websocket;
 use roost_proto::v1::{self, Code};
 
 /// Makes a gRPC status of an error: the nearest of gRPC's own codes, with the whole error in its details.
-fn status_of(error: &v1::Error) -> tonic::Status {
+fn to_status(error: &v1::Error) -> tonic::Status {
     let code = match error.code() {
         Code::NotFound => tonic::Code::NotFound,
         Code::AlreadyExists => tonic::Code::AlreadyExists,

@@ -42,7 +42,7 @@ pub(super) fn mount(routes: Router, base_path: String) -> Router {
 }
 
 /// Returns the URL of the WebSocket at `path`. Without `web.url`, uses the request's `Host`.
-pub(super) fn websocket(config: &Config, headers: &HeaderMap, path: &str) -> String {
+pub(super) fn websocket_url(config: &Config, headers: &HeaderMap, path: &str) -> String {
     let mut base = config.web_url();
     if config.web.url.is_empty()
         && let Some(host) = headers
@@ -50,8 +50,8 @@ pub(super) fn websocket(config: &Config, headers: &HeaderMap, path: &str) -> Str
             .and_then(|host| host.to_str().ok())
         && let Some((scheme, _)) = base.split_once("://")
     {
-        let is_host = |c: &char| c.is_ascii_alphanumeric() || "-.:[]".contains(*c);
-        let host: String = host.chars().filter(is_host).collect();
+        let is_host_char = |c: &char| c.is_ascii_alphanumeric() || "-.:[]".contains(*c);
+        let host: String = host.chars().filter(is_host_char).collect();
         base = format!("{scheme}://{host}");
     }
     base.replacen("http", "ws", 1) + path
@@ -73,19 +73,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_public_url_decides_the_websocket_url() {
+    fn websocket_url_follows_public_url() {
         let mut config = Config::default();
         let headers = HeaderMap::from_iter([(header::HOST, "node:7700".parse().unwrap())]);
-        assert_eq!(websocket(&config, &headers, "/ws"), "ws://node:7700/ws");
+        assert_eq!(websocket_url(&config, &headers, "/ws"), "ws://node:7700/ws");
         config.web.url = "https://example.com/chat/".to_owned();
         assert_eq!(
-            websocket(&config, &headers, "/ws"),
+            websocket_url(&config, &headers, "/ws"),
             "wss://example.com/chat/ws"
         );
     }
 
     #[tokio::test]
-    async fn the_base_path_is_optional() {
+    async fn base_path_is_optional() {
         let echo = Router::new().fallback(async |uri: Uri| uri.to_string());
         let mut routes = mount(echo, "/chat".to_owned());
         let mut get = async |target: &str| {

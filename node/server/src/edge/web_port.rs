@@ -18,10 +18,10 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use roost_cluster::listener;
 use roost_cluster::listener::{
-    Backpressure, Connection, ConnectionPermit, Listener, STRANGERS_BYTES_MAX,
+    Backpressure, Connection, ConnectionPermit, Listener, UNAUTHENTICATED_BYTES_MAX,
 };
 use roost_messaging::push;
-use roost_messaging::service_handle::Gate;
+use roost_messaging::service_handle::ServiceHandle;
 use roost_proto::accounts::accounts_server::AccountsServer;
 use roost_xmpp::XmppServer;
 use rustls::ServerConfig;
@@ -39,18 +39,18 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 use tower_http::services::ServeDir;
 
 use super::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
-use super::http_request::Rejected;
+use super::http_request::HttpError;
 use super::{http_api, http_request, media, public_url, websocket};
 
 /// What pages may load: only what this node serves.
-const CONTENT_POLICY: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
+const BASE_CSP: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' blob:; \
                               style-src 'self' 'unsafe-inline'; script-src 'self'; frame-ancestors 'none'; \
                               form-action 'self'; connect-src 'self'";
 
 /// The path of sessions.
-const SESSION: &str = "/session";
+const SESSION_PATH: &str = "/session";
 /// The path of XMPP over WebSocket.
-const WEBSOCKET: &str = "/xmpp-websocket";
+const XMPP_PATH: &str = "/xmpp-websocket";
 
 /// Size of a WebSocket's buffers, which grow for larger messages. Most WebSockets are idle, and the
 /// default is 128 KiB.
@@ -61,8 +61,8 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// What the requests of this port need.
 #[derive(Clone)]
-struct Web {
-    gate: Arc<Gate>,
+struct WebState {
+    services: Arc<ServiceHandle>,
     xmpp: Arc<XmppServer>,
     push_key: Arc<str>,
 }
@@ -70,7 +70,7 @@ struct Web {
 /// The WebSockets of one connection. They are tasks of their own, but count as their connection and end with it.
 #[derive(Clone, Default)]
 struct Sockets {
-    ended: CancellationToken,
+    closed: CancellationToken,
     open: TaskTracker,
     /// The client that upgraded the connection. A proxy may have used it for other clients before.
     client: Arc<OnceLock<Connection>>,
@@ -85,7 +85,10 @@ impl Sockets {
 
     /// Ends the WebSockets of a client that sends many bytes before its login. A message is in memory until it is whole, and its size
     /// can only be bounded for the whole connection.
-    fn bounded<S>(&self, stream: S) -> impl AsyncRead + AsyncWrite + Unpin + Send + use<S>
+    fn limit_pre_auth_bytes<S>(
+        &self,
+        stream: S,
+    ) -> impl AsyncRead + AsyncWrite + Unpin + Send + use<S>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -94,11 +97,11 @@ impl Sockets {
             if sockets
                 .client
                 .get()
-                .is_some_and(|client| !client.is_known())
+                .is_some_and(|client| !client.is_authenticated())
             {
                 bytes += read.len();
-                if bytes > STRANGERS_BYTES_MAX {
-                    sockets.ended.cancel();
+                if bytes > UNAUTHENTICATED_BYTES_MAX {
+                    sockets.closed.cancel();
                 }
             }
         })
@@ -108,15 +111,15 @@ impl Sockets {
 /// Serves until `stopping` is cancelled.
 pub(crate) async fn serve(
     listener: Listener,
-    gate: Arc<Gate>,
+    services: Arc<ServiceHandle>,
     xmpp: Arc<XmppServer>,
     tls: Option<Arc<ServerConfig>>,
     stopping: CancellationToken,
 ) {
     // A file that cannot be read has kept the node from starting.
-    let push_key = push::browser_key(&gate.context.config.push).unwrap_or_default();
-    let routes = routes(Web {
-        gate,
+    let push_key = push::browser_key(&services.context.config.push).unwrap_or_default();
+    let routes = routes(WebState {
+        services,
         xmpp,
         push_key: push_key.into(),
     });
@@ -129,9 +132,9 @@ pub(crate) async fn serve(
         // Boxed, because the future that can be cancelled would have room for it twice.
         let serving = Box::pin(async move {
             match tls {
-                None => answer(stream, permit, routes).await,
+                None => serve_connection(stream, permit, routes).await,
                 Some(tls) => match tls.accept(stream).await {
-                    Ok(stream) => answer(stream, permit, routes).await,
+                    Ok(stream) => serve_connection(stream, permit, routes).await,
                     Err(error) => tracing::debug!(%error, "a TLS handshake failed"),
                 },
             }
@@ -145,18 +148,18 @@ pub(crate) async fn serve(
     connections.wait().await;
 }
 
-async fn answer<S>(stream: S, permit: Arc<ConnectionPermit>, routes: Routes)
+async fn serve_connection<S>(stream: S, permit: Arc<ConnectionPermit>, routes: Routes)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let sockets = Sockets::default();
-    let _ended = sockets.ended.clone().drop_guard();
-    let stream = sockets.bounded(Backpressure::new(stream));
-    let requests = listener::requests(routes, Arc::clone(&permit), None);
+    let _close_guard = sockets.closed.clone().drop_guard();
+    let stream = sockets.limit_pre_auth_bytes(Backpressure::new(stream));
+    let requests = listener::request_service(routes, Arc::clone(&permit), None);
     // A layer on the router would copy every route for each connection.
-    let of_requests = sockets.clone();
+    let request_sockets = sockets.clone();
     let requests = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(of_requests.clone());
+        request.extensions_mut().insert(request_sockets.clone());
         requests.call(request)
     });
     let mut http1 = Builder::new();
@@ -170,58 +173,58 @@ where
     sockets.open.wait().await;
 }
 
-fn routes(web: Web) -> Router {
-    let gate = Arc::clone(&web.gate);
-    let base_path = gate.context.config.web.base_path();
-    let service = AccountsService::new(Arc::clone(&gate));
+fn routes(web: WebState) -> Router {
+    let services = Arc::clone(&web.services);
+    let base_path = services.context.config.web.base_path();
+    let service = AccountsService::new(Arc::clone(&services));
     let service = AccountsServer::new(service).max_decoding_message_size(ACCOUNT_BYTES_MAX);
     // What the chat calls, also from pages of other nodes.
     let calls = Router::new()
-        .route("/chat.json", get(chat))
+        .route("/chat.json", get(web_app_config))
         .with_state(web.clone())
         .route_service(
             "/roost.accounts.v1.Accounts/{call}",
             GrpcWebLayer::new().layer(service),
         )
-        .merge(media::routes(Arc::clone(&gate), &base_path))
-        .layer(sharing(Arc::clone(&gate)));
+        .merge(media::routes(Arc::clone(&services), &base_path))
+        .layer(cors_layer(Arc::clone(&services)));
     let routes = Router::new()
-        .route(SESSION, get(session))
-        .route(WEBSOCKET, get(websocket))
+        .route(SESSION_PATH, get(open_session))
+        .route(XMPP_PATH, get(open_xmpp))
         .route("/.well-known/host-meta", get(host_meta))
         .route("/.well-known/host-meta.json", get(host_meta_json));
-    let routes = match gate.context.config.web.directory() {
+    let routes = match services.context.config.web.directory() {
         Some(files) => {
             let files = ServeDir::new(files).precompressed_gzip();
-            routes.fallback_service(middleware::from_fn(caching).layer(files))
+            routes.fallback_service(middleware::from_fn(set_cache_control).layer(files))
         }
-        None => routes.route("/", get(no_chat)),
+        None => routes.route("/", get(web_app_missing)),
     };
     let routes = routes
         // Only a request with a route counts as valid.
         .route_layer(middleware::map_request(async |request: Request| {
-            Connection::of(request.extensions()).has_asked();
+            Connection::from_extensions(request.extensions()).record_request();
             request
         }))
         .with_state(web)
         .merge(calls)
-        .merge(http_api::routes(Arc::clone(&gate)))
+        .merge(http_api::routes(Arc::clone(&services)))
         .layer(middleware::map_response(move |response: Response| {
-            std::future::ready(with_policy(&gate, response))
+            std::future::ready(with_security_headers(&services, response))
         }));
     public_url::mount(routes, base_path)
 }
 
 /// Lets pages of other nodes, and of `web.origins`, use the answers.
-fn sharing(gate: Arc<Gate>) -> CorsLayer {
-    let is_known = move |origin: &HeaderValue, _: &_| {
+fn cors_layer(services: Arc<ServiceHandle>) -> CorsLayer {
+    let is_allowed = move |origin: &HeaderValue, _: &_| {
         let origin = origin.to_str().unwrap_or_default();
-        let config = &gate.context.config.web;
-        config.origins.iter().any(|known| known == origin)
-            || origins(&gate).iter().any(|known| known == origin)
+        let config = &services.context.config.web;
+        config.origins.iter().any(|allowed| allowed == origin)
+            || origins(&services).iter().any(|allowed| allowed == origin)
     };
     CorsLayer::new()
-        .allow_origin(AllowOrigin::predicate(is_known))
+        .allow_origin(AllowOrigin::predicate(is_allowed))
         .allow_methods(Any)
         // A wildcard would not allow `authorization`.
         .allow_headers(AllowHeaders::mirror_request())
@@ -229,29 +232,28 @@ fn sharing(gate: Arc<Gate>) -> CorsLayer {
 }
 
 /// The addresses of all nodes for browsers.
-fn pages(gate: &Gate) -> Vec<String> {
-    let placement = gate.context.placement();
+fn web_urls(services: &ServiceHandle) -> Vec<String> {
+    let placement = services.context.placement();
     let nodes = placement.nodes().values();
-    let pages = nodes.map(|node| node.web_url.clone());
-    pages.filter(|page| !page.is_empty()).collect()
+    let urls = nodes.map(|node| node.web_url.clone());
+    urls.filter(|url| !url.is_empty()).collect()
 }
 
 /// The distinct origins of [`pages`]. CORS and the content security policy need them without paths.
-fn origins(gate: &Gate) -> BTreeSet<String> {
-    let pages = pages(gate);
-    pages
-        .iter()
-        .filter_map(|page| public_url::origin(page))
+fn origins(services: &ServiceHandle) -> BTreeSet<String> {
+    let urls = web_urls(services);
+    urls.iter()
+        .filter_map(|url| public_url::origin(url))
         .collect()
 }
 
-fn with_policy(gate: &Gate, mut response: Response) -> Response {
+fn with_security_headers(services: &ServiceHandle, mut response: Response) -> Response {
     // A page whose node dies goes on at another one.
-    let mut policy = CONTENT_POLICY.to_owned();
-    for page in origins(gate) {
+    let mut policy = BASE_CSP.to_owned();
+    for url in origins(services) {
         // The address with `ws` or `wss` is that of sessions.
-        let sessions = page.replacen("http", "ws", 1);
-        policy.push_str(&format!(" {page} {sessions}"));
+        let websocket_url = url.replacen("http", "ws", 1);
+        policy.push_str(&format!(" {url} {websocket_url}"));
     }
     let headers = response.headers_mut();
     if let Ok(policy) = HeaderValue::try_from(policy) {
@@ -266,72 +268,77 @@ fn with_policy(gate: &Gate, mut response: Response) -> Response {
 
 /// Lets browsers keep the files that have a hash of their content in their names. They must ask again for all others, and not by the time
 /// of a file: an older build has older files. The chat's service worker keeps each build as a whole.
-async fn caching(mut request: Request, next: middleware::Next) -> Response {
+async fn set_cache_control(mut request: Request, next: middleware::Next) -> Response {
     let name = request.uri().path().trim_end_matches(".js");
     let hash = name.rsplit_once('-').map_or("", |(_, hash)| hash);
-    let is_hash = |letter: u8| letter.is_ascii_uppercase() || letter.is_ascii_digit();
-    let is_hashed = hash.len() == 8 && hash.bytes().all(is_hash);
+    let is_hash_char = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit();
+    let is_hashed = hash.len() == 8 && hash.bytes().all(is_hash_char);
     request.headers_mut().remove(header::IF_MODIFIED_SINCE);
     let mut response = next.run(request).await;
-    let caching = if is_hashed && response.status().is_success() {
+    let cache_control = if is_hashed && response.status().is_success() {
         "max-age=31536000, immutable"
     } else {
         "no-cache"
     };
     let headers = response.headers_mut();
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
+    headers.insert(
+        header::CACHE_CONTROL,
+        HeaderValue::from_static(cache_control),
+    );
     response
 }
 
-async fn no_chat() -> (StatusCode, &'static str) {
-    let why = "This node serves no chat: build it with `cargo xtask web`, and put it beside the program as `web`, or set web.static_dir.\n";
-    (StatusCode::NOT_FOUND, why)
+async fn web_app_missing() -> (StatusCode, &'static str) {
+    let message = "This node serves no chat: build it with `cargo xtask web`, and put it beside the program as `web`, or set web.static_dir.\n";
+    (StatusCode::NOT_FOUND, message)
 }
 
 /// What the chat must know before it has an account.
-async fn chat(State(web): State<Web>) -> Json<Value> {
+async fn web_app_config(State(web): State<WebState>) -> Json<Value> {
     Json(json!({
-        "nodes": pages(&web.gate),
+        "nodes": web_urls(&web.services),
         // For subscriptions at the browser's push service (RFC 8292, section 3.2).
         "push_key": *web.push_key,
     }))
 }
 
 /// Opens a session of the native protocol.
-async fn session(
-    State(web): State<Web>,
+async fn open_session(
+    State(web): State<WebState>,
     Extension(connection): Extension<Connection>,
     Extension(sockets): Extension<Sockets>,
     upgrade: WebSocketUpgrade,
-) -> Result<Response, Rejected> {
-    let sessions = Arc::clone(http_request::sessions(&web.gate)?);
-    let bytes_max = websocket::bytes_max(&web.gate.context.config.queue);
-    let is_open = sockets.register(&connection);
-    Ok(limited(upgrade, bytes_max).on_upgrade(async move |socket| {
-        let serving = websocket::serve(socket, &sessions, connection, sockets.ended.clone());
-        sockets.ended.run_until_cancelled(serving).await;
-        drop(is_open);
-    }))
+) -> Result<Response, HttpError> {
+    let sessions = Arc::clone(http_request::sessions(&web.services)?);
+    let bytes_max = websocket::frame_bytes_max(&web.services.context.config.queue);
+    let token = sockets.register(&connection);
+    Ok(
+        with_limits(upgrade, bytes_max).on_upgrade(async move |socket| {
+            let serving = websocket::serve(socket, &sessions, connection, sockets.closed.clone());
+            sockets.closed.run_until_cancelled(serving).await;
+            drop(token);
+        }),
+    )
 }
 
-async fn websocket(
-    State(web): State<Web>,
+async fn open_xmpp(
+    State(web): State<WebState>,
     Extension(connection): Extension<Connection>,
     Extension(sockets): Extension<Sockets>,
     upgrade: WebSocketUpgrade,
 ) -> Response {
     let bytes_max = web.xmpp.stanza_bytes_max();
     let upgrade = upgrade.protocols(["xmpp"]);
-    let is_open = sockets.register(&connection);
-    limited(upgrade, bytes_max).on_upgrade(async move |socket| {
-        let serving = web.xmpp.serve_web(socket, connection);
-        sockets.ended.run_until_cancelled(serving).await;
-        drop(is_open);
+    let token = sockets.register(&connection);
+    with_limits(upgrade, bytes_max).on_upgrade(async move |socket| {
+        let serving = web.xmpp.serve_websocket(socket, connection);
+        sockets.closed.run_until_cancelled(serving).await;
+        drop(token);
     })
 }
 
 /// Limits a WebSocket to messages of `bytes_max`, and to small buffers.
-fn limited(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade {
+fn with_limits(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade {
     upgrade
         .max_message_size(bytes_max)
         .max_frame_size(bytes_max)
@@ -342,24 +349,27 @@ fn limited(upgrade: WebSocketUpgrade, bytes_max: usize) -> WebSocketUpgrade {
 /// The relation of the link to the WebSocket (XEP-0156).
 const RELATION: &str = "urn:xmpp:alt-connections:websocket";
 /// Clients on pages of other hosts may ask, too.
-const FOR_ALL: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
+const ALLOW_ANY_ORIGIN: (HeaderName, &str) = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
 
-async fn host_meta(State(web): State<Web>, headers: HeaderMap) -> impl IntoResponse {
-    let address = public_url::websocket(&web.gate.context.config, &headers, WEBSOCKET);
+async fn host_meta(State(web): State<WebState>, headers: HeaderMap) -> impl IntoResponse {
+    let address = public_url::websocket_url(&web.services.context.config, &headers, XMPP_PATH);
     let text = format!(
         "<?xml version='1.0' encoding='utf-8'?>\n<XRD xmlns='http://docs.oasis-open.org/ns/xri/xrd-1.0'>\
          <Link rel='{RELATION}' href='{address}'/></XRD>\n"
     );
     (
-        [(header::CONTENT_TYPE, "application/xrd+xml"), FOR_ALL],
+        [
+            (header::CONTENT_TYPE, "application/xrd+xml"),
+            ALLOW_ANY_ORIGIN,
+        ],
         text,
     )
 }
 
-async fn host_meta_json(State(web): State<Web>, headers: HeaderMap) -> impl IntoResponse {
-    let address = public_url::websocket(&web.gate.context.config, &headers, WEBSOCKET);
+async fn host_meta_json(State(web): State<WebState>, headers: HeaderMap) -> impl IntoResponse {
+    let address = public_url::websocket_url(&web.services.context.config, &headers, XMPP_PATH);
     (
-        [FOR_ALL],
+        [ALLOW_ANY_ORIGIN],
         Json(json!({"links": [{"rel": RELATION, "href": address}]})),
     )
 }

@@ -9,7 +9,7 @@ use prost::Message as _;
 use roost_base::config;
 use roost_cluster::listener::{Connection, KEEP_ALIVE_INTERVAL};
 use roost_cluster::router::client_errors;
-use roost_messaging::session::{Broken, Sessions};
+use roost_messaging::session::{FrameReadError, Sessions};
 use roost_proto::v1::{ClientFrame, Code};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,7 +25,7 @@ const OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// Returns the maximum size of a client's frame. A larger frame ends the session; a smaller one
 /// with too large a body is only rejected. Each session can hold this much in its read buffer.
-pub(crate) fn bytes_max(queue: &config::Queue) -> usize {
+pub(crate) fn frame_bytes_max(queue: &config::Queue) -> usize {
     queue.body_bytes_max as usize * 2 + OVERHEAD_BYTES
 }
 
@@ -34,15 +34,15 @@ pub(super) async fn serve(
     socket: WebSocket,
     sessions: &Arc<Sessions>,
     mut connection: Connection,
-    ended: CancellationToken,
+    closed: CancellationToken,
 ) {
-    connection.is_page = true;
-    let (mut out, incoming) = socket.split();
-    let heard = Arc::new(Notify::new());
-    let hears = Arc::clone(&heard);
+    connection.is_browser = true;
+    let (mut sink, incoming) = socket.split();
+    let activity = Arc::new(Notify::new());
+    let on_activity = Arc::clone(&activity);
     let mut bytes_max = HELLO_BYTES_MAX;
     let incoming = incoming.filter_map(move |message| {
-        hears.notify_one();
+        on_activity.notify_one();
         let frame = decode(message.ok(), bytes_max);
         if frame.is_some() {
             bytes_max = usize::MAX;
@@ -50,44 +50,52 @@ pub(super) async fn serve(
         std::future::ready(frame)
     });
     // The session is a task of its own, which would read on.
-    let incoming = Box::pin(incoming.take_until(ended.cancelled_owned()));
+    let incoming = Box::pin(incoming.take_until(closed.cancelled_owned()));
     let mut frames = sessions.spawn(incoming, connection);
-    let silence = sleep(KEEP_ALIVE_INTERVAL);
-    let mut silence = std::pin::pin!(silence);
-    let mut is_asked = false;
+    let idle_timer = sleep(KEEP_ALIVE_INTERVAL);
+    let mut idle_timer = std::pin::pin!(idle_timer);
+    let mut is_ping_pending = false;
     loop {
         let message = tokio::select! {
             frame = frames.next() => match frame {
                 Some(frame) => Message::Binary(frame.encode_to_vec().into()),
                 None => break,
             },
-            () = heard.notified() => {
-                is_asked = false;
-                silence.as_mut().reset(Instant::now() + KEEP_ALIVE_INTERVAL);
+            () = activity.notified() => {
+                is_ping_pending = false;
+                idle_timer.as_mut().reset(Instant::now() + KEEP_ALIVE_INTERVAL);
                 continue;
             }
-            () = &mut silence => {
-                if std::mem::replace(&mut is_asked, true) {
+            () = &mut idle_timer => {
+                if std::mem::replace(&mut is_ping_pending, true) {
                     return;
                 }
-                silence.as_mut().reset(Instant::now() + KEEP_ALIVE_TIMEOUT);
+                idle_timer.as_mut().reset(Instant::now() + KEEP_ALIVE_TIMEOUT);
                 Message::Ping(bytes::Bytes::new())
             }
         };
-        let sent = timeout(KEEP_ALIVE_TIMEOUT, out.send(message)).await;
+        let sent = timeout(KEEP_ALIVE_TIMEOUT, sink.send(message)).await;
         if !matches!(sent, Ok(Ok(()))) {
             return;
         }
     }
-    drop(timeout(CLOSE_WITHIN, out.close()).await);
+    drop(timeout(CLOSE_TIMEOUT, sink.close()).await);
 }
 
 /// Time limit for the last message to a client that may not read.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `None` for messages that carry no frame.
-fn decode(message: Option<Message>, bytes_max: usize) -> Option<Result<ClientFrame, Broken>> {
-    let invalid = |why: &str| Err(Broken::Frame(client_errors::last(Code::Invalid, why)));
+fn decode(
+    message: Option<Message>,
+    bytes_max: usize,
+) -> Option<Result<ClientFrame, FrameReadError>> {
+    let invalid = |reason: &str| {
+        Err(FrameReadError::Frame(client_errors::permanent(
+            Code::Invalid,
+            reason,
+        )))
+    };
     Some(match message {
         Some(Message::Ping(_) | Message::Pong(_)) => return None,
         Some(Message::Binary(bytes)) if bytes.len() > bytes_max => {
@@ -98,7 +106,7 @@ fn decode(message: Option<Message>, bytes_max: usize) -> Option<Result<ClientFra
             ClientFrame::decode(bytes).or_else(|_| invalid("this is no frame"))
         }
         Some(Message::Text(_)) => invalid("frames are binary messages"),
-        Some(Message::Close(_)) | None => Err(Broken::Connection),
+        Some(Message::Close(_)) | None => Err(FrameReadError::Connection),
     })
 }
 
@@ -111,13 +119,13 @@ mod tests {
 
     fn code(message: Message, bytes_max: usize) -> Option<Code> {
         match decode(Some(message), bytes_max) {
-            Some(Err(Broken::Frame(error))) => Some(error.code()),
+            Some(Err(FrameReadError::Frame(error))) => Some(error.code()),
             _ => None,
         }
     }
 
     #[test]
-    fn a_message_carries_a_frame_or_ends_the_session_with_a_reason() {
+    fn decodes_frames_and_rejects_invalid_messages() {
         let ping = ClientFrame {
             frame: Some(Frame::Ping(Ping { nonce: 7 })),
         };
@@ -129,11 +137,11 @@ mod tests {
             Some(Code::Invalid)
         );
         assert_eq!(decode(Some(Message::Ping(vec![].into())), 100), None);
-        assert_eq!(decode(None, 100), Some(Err(Broken::Connection)));
+        assert_eq!(decode(None, 100), Some(Err(FrameReadError::Connection)));
     }
 
     #[test]
-    fn a_stranger_sends_no_large_frame() {
+    fn rejects_oversized_first_frame() {
         let hello = Frame::Hello(Hello {
             client: "x".repeat(HELLO_BYTES_MAX),
             ..Hello::default()

@@ -13,7 +13,7 @@ use roost_cluster::context::{NodeContext, Placement};
 use super::SECRET_FILE;
 
 /// Pause after a failed write.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The token's file.
 pub(super) fn path(data_dir: &Path) -> PathBuf {
@@ -21,15 +21,15 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
 }
 
 /// Writes the files whenever they differ from what the cluster says.
-pub(super) async fn follow(context: Arc<NodeContext>) {
+pub(super) async fn keep_updated(context: Arc<NodeContext>) {
     let mut placements = context.placements.subscribe();
     loop {
         let placement = Arc::clone(&placements.borrow_and_update());
         let data_dir = context.config.data_dir.clone();
-        let written = tokio::task::spawn_blocking(move || write(&data_dir, &placement)).await;
-        if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
+        let result = tokio::task::spawn_blocking(move || write(&data_dir, &placement)).await;
+        if let Err(error) = result.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "the files for administrators are written later");
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         } else if placements.changed().await.is_err() {
             return;
         }
@@ -38,13 +38,13 @@ pub(super) async fn follow(context: Arc<NodeContext>) {
 
 fn write(data_dir: &Path, placement: &Placement) -> anyhow::Result<()> {
     if let Some(token) = &placement.admin_token
-        && !AdminToken::read(&path(data_dir)).is_ok_and(|known| known.hash() == token.hash())
+        && !AdminToken::read(&path(data_dir)).is_ok_and(|existing| existing.hash() == token.hash())
     {
         token.replace(&path(data_dir))?;
     }
     // Without a sync: a wrong content is noticed by its fingerprint, and written again at the next start.
     let (file, secret) = (data_dir.join(SECRET_FILE), placement.secret.reveal());
-    if !secret.is_empty() && !fs::read(&file).is_ok_and(|known| known == secret) {
+    if !secret.is_empty() && !fs::read(&file).is_ok_and(|existing| existing == secret) {
         let mut options = OpenOptions::new();
         options.create(true).write(true).truncate(true).mode(0o600);
         options.open(file)?.write_all(secret)?;

@@ -46,19 +46,19 @@ impl Core {
         let replicas = Arc::new(replicas);
         let router = Arc::new(Router::new(Arc::clone(&replicas)));
         let service = Arc::new(PeerService(Arc::clone(&router)));
-        links.serve_here(Arc::clone(&service) as Arc<_>);
+        links.set_local_service(Arc::clone(&service) as Arc<_>);
         supervisor::open_all(&replicas, &plan).await?;
         context.spawn(outbox_relay::run(Arc::clone(&router)));
         tokio::spawn(Controller::new(Arc::clone(&router), plan).run());
         tokio::spawn(Supervisor::new(Arc::clone(&router)).run());
         let sessions = Sessions::new(Arc::clone(&router));
-        context.spawn(Arc::clone(&sessions).even_out());
-        context.spawn(Arc::clone(&replicas).compare());
-        let limited = Arc::clone(&sessions);
-        context.follow_settings(move |config| {
-            limited.set_rates(&config.session);
-            let pace = limited.router.replicas.pace();
-            pace.set(config.raft.snapshot_bytes_per_second);
+        context.spawn(Arc::clone(&sessions).run_rebalancer());
+        context.spawn(Arc::clone(&replicas).run_consistency_checks());
+        let sessions_handle = Arc::clone(&sessions);
+        context.watch_settings(move |config| {
+            sessions_handle.set_rates(&config.session);
+            let throttle = sessions_handle.router.replicas.snapshot_throttle();
+            throttle.set_rate(config.raft.snapshot_bytes_per_second);
         });
         Ok(Self {
             replicas,
@@ -74,7 +74,7 @@ impl Core {
         let _ = tokio::time::timeout(DRAIN_MAX, async {
             tokio::join!(
                 self.sessions.drain(DRAIN_MAX),
-                controller::hand_over_all(&self.router)
+                controller::transfer_all_leaders(&self.router)
             )
         })
         .await;

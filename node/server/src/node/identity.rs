@@ -20,45 +20,46 @@ use roost_state::storage;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Batch, Store, value};
 
-const NAME: &str = "identity";
-const UNFINISHED_NAME: &str = "identity.new";
+const FILE_NAME: &str = "identity";
+const TEMP_FILE_NAME: &str = "identity.new";
 
 /// Writes the file for a node of this cluster, unless `known`, which is in the file now, is up to date.
 ///
 /// # Errors
 /// I/O errors.
-pub(crate) fn keep(
+pub(crate) fn update_file(
     data_dir: &Path,
     me: NodeId,
     cluster: &Placement,
-    known: Option<IdentityFile>,
+    current: Option<IdentityFile>,
 ) -> anyhow::Result<IdentityFile> {
     let is_replaceable = |shard| {
-        let copies = cluster.replicas(shard);
-        keeps_majority(copies, |(_, node)| *node == me)
+        let replicas = cluster.replicas(shard);
+        keeps_majority(replicas, |(_, node)| *node == me)
     };
-    let kept = IdentityFile {
+    let identity_file = IdentityFile {
         node: me.to_string(),
         cluster_id: cluster.cluster_id.clone(),
         is_replaceable: cluster.all_shards().all(is_replaceable),
     };
-    if known.as_ref() != Some(&kept) {
-        write(data_dir, &kept)?;
+    if current.as_ref() != Some(&identity_file) {
+        write(data_dir, &identity_file)?;
     }
-    Ok(kept)
+    Ok(identity_file)
 }
 
 /// Keeps the file up to date while the cluster changes.
-pub(crate) async fn follow(context: Arc<NodeContext>) {
-    let (data_dir, me) = (context.config.data_dir.clone(), context.me);
+pub(crate) async fn keep_updated(context: Arc<NodeContext>) {
+    let (data_dir, me) = (context.config.data_dir.clone(), context.node_id);
     let mut placements = context.placements.subscribe();
-    let mut known = read(&data_dir).ok().flatten();
+    let mut current = read(&data_dir).ok().flatten();
     loop {
-        let (data_dir, before) = (data_dir.clone(), known.clone());
+        let (data_dir, previous) = (data_dir.clone(), current.clone());
         let cluster = Arc::clone(&placements.borrow_and_update());
-        let kept = tokio::task::spawn_blocking(move || keep(&data_dir, me, &cluster, before));
-        match kept.await {
-            Ok(Ok(kept)) => known = Some(kept),
+        let task =
+            tokio::task::spawn_blocking(move || update_file(&data_dir, me, &cluster, previous));
+        match task.await {
+            Ok(Ok(task)) => current = Some(task),
             Ok(Err(error)) => tracing::warn!(%error, "cannot update the file identity"),
             Err(error) => tracing::warn!(%error, "the update of the file identity ended early"),
         }
@@ -73,16 +74,16 @@ pub(crate) async fn follow(context: Arc<NodeContext>) {
 ///
 /// # Errors
 /// Errors of the store.
-pub(crate) fn of_store(
+pub(crate) fn load_or_create(
     store: &dyn Store,
-    kept: Option<&IdentityFile>,
+    identity_file: Option<&IdentityFile>,
 ) -> Result<NodeIdentity, storage::Error> {
     if let Some(identity) = value::get(store, &Key::Identity)? {
         return Ok(identity);
     }
     let new_node = || NodeId::from_random(rand::random()).to_string();
     let identity = NodeIdentity {
-        id: kept.map_or_else(new_node, |kept| kept.node.clone()),
+        id: identity_file.map_or_else(new_node, |identity_file| identity_file.node.clone()),
         created_ms: system_wall_clock()(),
         store: rand::random(),
     };
@@ -100,7 +101,7 @@ pub(crate) fn of_store(
 /// # Errors
 /// A file that cannot be read, is damaged, or was written by a newer version.
 pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<IdentityFile>> {
-    let path = data_dir.join(NAME);
+    let path = data_dir.join(FILE_NAME);
     let bytes = match fs::read(&path) {
         Ok(bytes) => Bytes::from(bytes),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -108,8 +109,8 @@ pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<IdentityFile>> {
             return Err(error).with_context(|| format!("cannot read {}", path.display()));
         }
     };
-    match value::decode::<IdentityFile>("identity", NAME.as_bytes(), bytes) {
-        Ok(kept) => Ok(Some(kept)),
+    match value::decode::<IdentityFile>("identity", FILE_NAME.as_bytes(), bytes) {
+        Ok(identity_file) => Ok(Some(identity_file)),
         // Not returned as a storage error, because the store itself may be intact.
         Err(error) => bail!(
             "{} holds this node's identity and cannot be used ({error}); if the store beside it is intact, remove the file, and \
@@ -120,13 +121,13 @@ pub(crate) fn read(data_dir: &Path) -> anyhow::Result<Option<IdentityFile>> {
 }
 
 /// Writes the file durably and atomically.
-fn write(data_dir: &Path, kept: &IdentityFile) -> anyhow::Result<()> {
-    let (path, unfinished) = (data_dir.join(NAME), data_dir.join(UNFINISHED_NAME));
+fn write(data_dir: &Path, identity_file: &IdentityFile) -> anyhow::Result<()> {
+    let (path, temp_path) = (data_dir.join(FILE_NAME), data_dir.join(TEMP_FILE_NAME));
     let write = || -> io::Result<()> {
-        let mut file = File::create(&unfinished)?;
-        file.write_all(&value::encode(NAME.as_bytes(), kept))?;
+        let mut file = File::create(&temp_path)?;
+        file.write_all(&value::encode(FILE_NAME.as_bytes(), identity_file))?;
         file.sync_all()?;
-        fs::rename(&unfinished, &path)?;
+        fs::rename(&temp_path, &path)?;
         File::open(data_dir)?.sync_all()
     };
     write().with_context(|| format!("cannot write {}", path.display()))
@@ -139,19 +140,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_is_read_back_and_a_damaged_one_is_rejected() {
+    fn identity_file_round_trips_and_rejects_corruption() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()).unwrap(), None);
-        let kept = IdentityFile {
+        let identity_file = IdentityFile {
             node: NodeId::from_random([7; 16]).to_string(),
             cluster_id: "c".to_owned(),
             is_replaceable: true,
         };
         // A crash may have left an unfinished file.
-        fs::write(dir.path().join(UNFINISHED_NAME), "torn").unwrap();
-        write(dir.path(), &kept).unwrap();
-        assert_eq!(read(dir.path()).unwrap(), Some(kept));
-        let path = dir.path().join(NAME);
+        fs::write(dir.path().join(TEMP_FILE_NAME), "torn").unwrap();
+        write(dir.path(), &identity_file).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Some(identity_file));
+        let path = dir.path().join(FILE_NAME);
         let mut bytes = fs::read(&path).unwrap();
         bytes[5] ^= 1;
         fs::write(&path, bytes).unwrap();

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use roost_base::config::{Config, Forwarding};
-use roost_cluster::listener::{Bounds, Connection, Listener, Proxies, reachable};
+use roost_cluster::listener::{
+    Connection, Listener, ListenerLimits, Proxies, local_connect_address,
+};
 use roost_cluster::peer::LinkLimits;
 use roost_cluster::peer::server::Server;
 use roost_cluster::tls::public::Certificate;
 use roost_messaging::media::{Bucket, Media};
-use roost_messaging::service_handle::Gate;
+use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::session::HELLO_TIMEOUT;
 use roost_proto::accounts::accounts_server::AccountsServer;
 use roost_proto::admin::admin_server::AdminServer;
@@ -26,9 +28,9 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 
-use super::bootstrap::Founding;
+use super::bootstrap::Bootstrap;
 use super::core::Core;
-use super::fd_budget::Descriptors;
+use super::fd_budget::FdBudget;
 use crate::edge::accounts::{ACCOUNT_BYTES_MAX, AccountsService};
 use crate::edge::admin::AdminService;
 use crate::edge::grpc::MessagingService;
@@ -41,16 +43,16 @@ const REQUEST_BYTES_MAX: usize = 16 * 1024;
 const NAME_BYTES_MAX: usize = 1024;
 
 /// The name of server reflection.
-const REFLECTION: &str = "grpc.reflection.v1.ServerReflection";
+const REFLECTION_SERVICE: &str = "grpc.reflection.v1.ServerReflection";
 
 /// The protocol's name within TLS (XEP-0368).
-const XMPP: &str = "xmpp-client";
+const XMPP_ALPN: &str = "xmpp-client";
 
 /// Interval between readiness checks for the standard health service.
-const READINESS_TICK: Duration = Duration::from_millis(250);
+const READINESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time limit for connections to end when the node stops.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The bound ports.
 pub(crate) struct Ports {
@@ -65,7 +67,7 @@ pub(crate) struct Ports {
     /// Only with a certificate, or behind a proxy that terminates TLS.
     xmpps: Option<Listener>,
     peer: Listener,
-    http: health::Port,
+    http: health::HealthPort,
     admin: Listener,
 }
 
@@ -74,37 +76,38 @@ impl Ports {
     ///
     /// # Errors
     /// Names the port that is in use, and the setting that changes it.
-    pub(crate) fn bind(config: &Config, descriptors: &Descriptors) -> anyhow::Result<Self> {
+    pub(crate) fn bind(config: &Config, fd_budget: &FdBudget) -> anyhow::Result<Self> {
         let listen = &config.listen;
-        let client = bind("client", listen.client, descriptors.clients)?;
+        let client = bind("client", listen.client, fd_budget.clients)?;
         // Clients of all protocols share the files that there are for clients.
         let (proxy, trusted) = (&config.proxy, config.proxy.trusted_networks()?);
-        let another = |port, address, forwarding| {
+        let bind_shared = |port, address, forwarding| {
             let listener = client.bind_another(address);
-            let listener = listener.with_context(|| failure(port, address))?;
-            anyhow::Ok(listener.behind(Proxies::new(&trusted, forwarding)))
+            let listener = listener.with_context(|| bind_error_message(port, address))?;
+            anyhow::Ok(listener.with_proxies(Proxies::new(&trusted, forwarding)))
         };
         let xmpps = config
             .xmpps()
-            .map(|address| another("xmpps", address, proxy.xmpps));
+            .map(|address| bind_shared("xmpps", address, proxy.xmpps));
         let has_canary_port =
             config.canary_interval_ms > 0 && proxy.client == Forwarding::ProxyProtocol;
         let any_loopback_port = SocketAddr::new(listen.admin.ip(), 0);
-        let canary = has_canary_port.then(|| another("client", any_loopback_port, Forwarding::Off));
+        let canary =
+            has_canary_port.then(|| bind_shared("client", any_loopback_port, Forwarding::Off));
         let canary = canary.transpose()?;
         Ok(Self {
-            web: another("web", listen.web, proxy.web)?,
-            xmpp: another("xmpp", listen.xmpp, proxy.xmpp)?,
+            web: bind_shared("web", listen.web, proxy.web)?,
+            xmpp: bind_shared("xmpp", listen.xmpp, proxy.xmpp)?,
             xmpps: xmpps.transpose()?,
-            local_client: reachable(canary.as_ref().unwrap_or(&client).address()?),
+            local_client: local_connect_address(canary.as_ref().unwrap_or(&client).address()?),
             canary,
-            client: client.behind(Proxies::new(&trusted, proxy.client)),
-            peer: bind("peer", listen.peer, descriptors.peers)?,
+            client: client.with_proxies(Proxies::new(&trusted, proxy.client)),
+            peer: bind("peer", listen.peer, fd_budget.peers)?,
             http: {
-                let (address, connections_max) = (listen.http, descriptors.probes);
-                health::Port::bind(move || bind("http", address, connections_max))?
+                let (address, connections_max) = (listen.http, fd_budget.probes);
+                health::HealthPort::bind(move || bind("http", address, connections_max))?
             },
-            admin: bind("admin", listen.admin, descriptors.probes)?,
+            admin: bind("admin", listen.admin, fd_budget.probes)?,
         })
     }
 }
@@ -114,21 +117,21 @@ fn bind(
     address: SocketAddr,
     connections_max: usize,
 ) -> anyhow::Result<Listener> {
-    let bounds = Bounds {
+    let limits = ListenerLimits {
         connections_max,
-        first_request_within: HELLO_TIMEOUT,
+        first_request_timeout: HELLO_TIMEOUT,
     };
-    Listener::bind(port, address, bounds).with_context(|| failure(port, address))
+    Listener::bind(port, address, limits).with_context(|| bind_error_message(port, address))
 }
 
-fn failure(port: &str, address: SocketAddr) -> String {
+fn bind_error_message(port: &str, address: SocketAddr) -> String {
     format!("cannot listen on {address} (listen.{port}); is another process there?")
 }
 
 /// The listeners' tasks.
 pub(crate) struct Listeners {
     pub(crate) peers: Server,
-    pub(crate) clients: Arc<Gate>,
+    pub(crate) clients: Arc<ServiceHandle>,
     tasks: JoinSet<()>,
 }
 
@@ -137,26 +140,26 @@ impl Listeners {
     /// only introductions are answered. Clients are encrypted if there is a certificate for them.
     pub(crate) async fn start(
         ports: Ports,
-        founding: &Arc<Founding>,
+        bootstrap: &Arc<Bootstrap>,
         certificate: Option<&Arc<Certificate>>,
     ) -> Self {
-        let context = &founding.context;
+        let context = &bootstrap.context;
         let shutdown = &context.shutdown;
-        let clients = Arc::new(Gate::new(Arc::clone(context)));
+        let clients = Arc::new(ServiceHandle::new(Arc::clone(context)));
         let mut tasks = JoinSet::new();
         let peers = Server::new(
-            Arc::clone(founding) as Arc<_>,
+            Arc::clone(bootstrap) as Arc<_>,
             LinkLimits::default(),
             shutdown.clone(),
         );
-        let tls = Arc::clone(&founding.trust.server);
+        let tls = Arc::clone(&bootstrap.trust.server);
         tasks.spawn(peers.clone().run(ports.peer, tls));
 
         let (reporter, health_service) = tonic_health::server::health_reporter();
         report_readiness(&reporter, false).await;
-        let (stopped, gate) = (shutdown.clone(), Arc::clone(&clients));
+        let (stopped, services) = (shutdown.clone(), Arc::clone(&clients));
         tasks.spawn(async move {
-            let follow = follow_readiness(&reporter, &gate);
+            let follow = follow_readiness(&reporter, &services);
             stopped.run_until_cancelled(follow).await;
         });
         let admin_routes = admin_routes(&clients, health_service.clone());
@@ -178,20 +181,20 @@ impl Listeners {
 
         let tls = |protocol| certificate.map(|certificate| certificate.server_config(&[protocol]));
         let xmpp = XmppServer::new(Arc::clone(&clients));
-        let encryption = match tls(XMPP) {
+        let encryption = match tls(XMPP_ALPN) {
             Some(tls) => Encryption::Required(tls.into()),
-            None => Encryption::Offered(Arc::clone(&founding.trust.local).into()),
+            None => Encryption::Offered(Arc::clone(&bootstrap.trust.local).into()),
         };
         tasks.spawn(Arc::clone(&xmpp).serve(ports.xmpp, encryption));
         if let Some(port) = ports.xmpps {
             let encryption =
-                tls(XMPP).map_or(Encryption::Terminated, |tls| Encryption::Direct(tls.into()));
+                tls(XMPP_ALPN).map_or(Encryption::Terminated, |tls| Encryption::Direct(tls.into()));
             tasks.spawn(Arc::clone(&xmpp).serve(port, encryption));
         }
-        let (gate, stopping) = (Arc::clone(&clients), shutdown.clone());
+        let (services, stopping) = (Arc::clone(&clients), shutdown.clone());
         tasks.spawn(web_port::serve(
             ports.web,
-            gate,
+            services,
             xmpp,
             tls("http/1.1"),
             stopping,
@@ -212,19 +215,19 @@ impl Listeners {
     pub(crate) fn serve(&self, core: &Core, bucket: Option<Bucket>) {
         self.peers.serve(Arc::clone(&core.service) as Arc<_>);
         let media = Media::new(Arc::clone(&core.sessions.limiter), bucket);
-        self.clients.open(Arc::clone(&core.sessions), media);
-        self.clients.context.health.joined();
+        self.clients.initialize(Arc::clone(&core.sessions), media);
+        self.clients.context.health.set_joined();
     }
 
     /// Waits until the listeners have ended, but at most [`CLOSE_WITHIN`]: another node may keep its stream open.
-    pub(crate) async fn finish(mut self) {
-        let ended = async { while self.tasks.join_next().await.is_some() {} };
-        drop(tokio::time::timeout(CLOSE_WITHIN, ended).await);
+    pub(crate) async fn wait_closed(mut self) {
+        let all_closed = async { while self.tasks.join_next().await.is_some() {} };
+        drop(tokio::time::timeout(CLOSE_TIMEOUT, all_closed).await);
     }
 }
 
-fn client_routes(clients: &Arc<Gate>, health: HealthServer<impl Health>) -> Routes {
-    let frame_bytes_max = websocket::bytes_max(&clients.context.config.queue);
+fn client_routes(clients: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
+    let frame_bytes_max = websocket::frame_bytes_max(&clients.context.config.queue);
     let messaging = MessagingServer::new(MessagingService::new(Arc::clone(clients)))
         .max_decoding_message_size(frame_bytes_max);
     let accounts = AccountsServer::new(AccountsService::new(Arc::clone(clients)))
@@ -238,7 +241,7 @@ fn client_routes(clients: &Arc<Gate>, health: HealthServer<impl Health>) -> Rout
     with_standard_services(routes.add_service(accounts), &names, health)
 }
 
-fn admin_routes(clients: &Arc<Gate>, health: HealthServer<impl Health>) -> Routes {
+fn admin_routes(clients: &Arc<ServiceHandle>, health: HealthServer<impl Health>) -> Routes {
     let admin = AdminServer::new(AdminService::new(Arc::clone(clients)))
         .max_decoding_message_size(REQUEST_BYTES_MAX);
     let names = [AdminServer::<AdminService>::NAME];
@@ -255,7 +258,10 @@ fn with_standard_services(
         let builder = tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(roost_proto::CLIENT_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-        let standard = [tonic_health::pb::health_server::SERVICE_NAME, REFLECTION];
+        let standard = [
+            tonic_health::pb::health_server::SERVICE_NAME,
+            REFLECTION_SERVICE,
+        ];
         let names = names.iter().copied().chain(standard);
         names.fold(
             builder,
@@ -263,45 +269,45 @@ fn with_standard_services(
         )
     };
     let health = health.max_decoding_message_size(NAME_BYTES_MAX);
-    let compiled = "the descriptors were compiled with this program";
+    let invariant = "the descriptors were compiled with this program";
     routes
-        .add_service(InterceptedService::new(health, asks))
+        .add_service(InterceptedService::new(health, mark_request_received))
         .add_service(InterceptedService::new(
             reflection()
                 .build_v1()
-                .expect(compiled)
+                .expect(invariant)
                 .max_decoding_message_size(NAME_BYTES_MAX),
-            asks,
+            mark_request_received,
         ))
         // Older generic clients use this version.
         .add_service(InterceptedService::new(
             reflection()
                 .build_v1alpha()
-                .expect(compiled)
+                .expect(invariant)
                 .max_decoding_message_size(NAME_BYTES_MAX),
-            asks,
+            mark_request_received,
         ))
         .prepare()
 }
 
 /// A call to a standard service counts as a valid request of its connection. The other services decide themselves which
 /// requests are valid.
-fn asks(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
-    Connection::of(request.extensions()).has_asked();
+fn mark_request_received(request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+    Connection::from_extensions(request.extensions()).record_request();
     Ok(request)
 }
 
 /// Reports the node's readiness to the standard health service, at once when the node begins to stop.
-async fn follow_readiness(reporter: &HealthReporter, gate: &Gate) {
+async fn follow_readiness(reporter: &HealthReporter, services: &ServiceHandle) {
     let mut reported = None;
     loop {
         // Each report goes to all watching clients, even if nothing has changed.
-        let ready = gate.readiness().is_ok();
+        let ready = services.readiness().is_ok();
         if reported.replace(ready) != Some(ready) {
             report_readiness(reporter, ready).await;
         }
         // A change of phase, such as the start of a drain, ends the wait early.
-        let _ = tokio::time::timeout(READINESS_TICK, gate.context.health.changed()).await;
+        let _ = tokio::time::timeout(READINESS_INTERVAL, services.context.health.changed()).await;
     }
 }
 

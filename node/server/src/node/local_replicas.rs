@@ -21,14 +21,14 @@ pub(crate) fn all(store: &dyn Store) -> Result<Vec<LocalReplica>, storage::Error
 
 /// The row of a replica that serves or will serve.
 pub(crate) fn active(shard: u32, replica: u64) -> LocalReplica {
-    in_state(shard, replica, ReplicaState::Active)
+    with_state(shard, replica, ReplicaState::Active)
 }
 
 /// The row of a replica that was lost with its store.
 pub(crate) fn lost(shard: u32, replica: u64) -> LocalReplica {
     LocalReplica {
         reason: "lost with its store".to_owned(),
-        ..in_state(shard, replica, ReplicaState::Lost)
+        ..with_state(shard, replica, ReplicaState::Lost)
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn mark_failed(
 ) -> Result<(), storage::Error> {
     let failed = LocalReplica {
         reason,
-        ..in_state(shard.0, id.0, ReplicaState::Failed)
+        ..with_state(shard.0, id.0, ReplicaState::Failed)
     };
     write(store, &[failed])
 }
@@ -71,7 +71,7 @@ pub(crate) fn mark_failed(
 ///
 /// # Errors
 /// Errors of the store.
-pub(crate) fn forget(store: &dyn Store, row: &mut LocalReplica) -> Result<(), storage::Error> {
+pub(crate) fn retire(store: &dyn Store, row: &mut LocalReplica) -> Result<(), storage::Error> {
     let id = ReplicaId(row.replica);
     let mut batch = Batch::default();
     batch.delete_range(Column::Log, keys::replica_log_range(id));
@@ -81,7 +81,7 @@ pub(crate) fn forget(store: &dyn Store, row: &mut LocalReplica) -> Result<(), st
     store.write(batch)
 }
 
-fn in_state(shard: u32, replica: u64, state: ReplicaState) -> LocalReplica {
+fn with_state(shard: u32, replica: u64, state: ReplicaState) -> LocalReplica {
     LocalReplica {
         replica,
         shard,

@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bootstrap::Founding;
-use fd_budget::Descriptors;
+use bootstrap::Bootstrap;
+use fd_budget::FdBudget;
 use listeners::{Listeners, Ports};
 use preflight::Resources;
 use roost_base::config::Config;
@@ -32,9 +32,11 @@ use roost_base::metrics::Exposition;
 use roost_base::types::NodeId;
 use roost_base::{failpoints, metrics, telemetry, versions};
 use roost_cluster::blobs::Blobs;
-use roost_cluster::context::{Health, Newcomers, NodeContext, REQUEST_TIMEOUT, system_wall_clock};
+use roost_cluster::context::{
+    Health, JoinRequests, NodeContext, REQUEST_TIMEOUT, system_wall_clock,
+};
 use roost_cluster::peer::grpc::Dialer;
-use roost_cluster::peer::{LinkLimits, Links, Peers as _, StoreAges};
+use roost_cluster::peer::{LinkLimits, Links, Peers as _, SyncCounts};
 use roost_cluster::syncer::Syncer;
 use roost_messaging::jobs::Worker;
 use roost_messaging::webhooks::Webhooks;
@@ -49,8 +51,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::core::Core;
 pub use self::preflight::preflight;
-pub use self::reload::Load;
-pub use self::restore::{Restored, restore};
+pub use self::reload::ConfigLoader;
+pub use self::restore::{RestoreSummary, restore};
 use crate::canary::Canary;
 
 /// A file beside the admin token. It lists where administrators reach the nodes on this host, one address per line.
@@ -61,7 +63,7 @@ pub const SECRET_FILE: &str = "cluster.secret";
 
 /// How a node ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum ExitReason {
     /// The node was told to stop.
     Stopped,
     /// The node had to stop, because its disk failed or its data must not be served. The log gives the reason.
@@ -73,16 +75,16 @@ pub enum Ended {
 ///
 /// # Errors
 /// The reason why the node cannot start: a port in use, data of another cluster or format, a damaged disk.
-pub async fn run(config: Config, version: &str, load: Load) -> anyhow::Result<Ended> {
+pub async fn run(config: Config, version: &str, load: ConfigLoader) -> anyhow::Result<ExitReason> {
     // The files hold messages. They are private also in a directory that others may read.
     umask(Mode::from_raw_mode(0o077));
     let hangups = signal(SignalKind::hangup()).context("cannot wait for signals")?;
     let (metrics, filter) = configure(&config)?;
-    let descriptors = Descriptors::claim(config.session.sessions_max);
+    let descriptors = FdBudget::allocate(config.session.sessions_max);
     let ports = Ports::bind(&config, &descriptors)?;
-    let serves_on = Duration::from_millis(config.drain_after_ms);
+    let drain_delay = Duration::from_millis(config.drain_after_ms);
     let stop =
-        shutdown::told(config.exit_with_stdin, serves_on).context("cannot wait for signals")?;
+        shutdown::listen(config.exit_with_stdin, drain_delay).context("cannot wait for signals")?;
 
     let Resources {
         certificate,
@@ -90,37 +92,43 @@ pub async fn run(config: Config, version: &str, load: Load) -> anyhow::Result<En
         push_services,
         bucket,
     } = preflight(&config).await?;
-    make_data_dir(&config.data_dir)?;
-    let (store, kept) = rebuild::open(&config, descriptors.store)?;
+    create_data_dir(&config.data_dir)?;
+    let (store, identity_file) = rebuild::open(&config, descriptors.store)?;
     let admin_servers = config.data_dir.join(ADMIN_SERVERS_FILE);
     std::fs::write(&admin_servers, format!("{}\n", config.listen.admin))
         .with_context(|| format!("cannot write {}", admin_servers.display()))?;
-    let damaged = |error: &anyhow::Error| {
-        rebuild::condemn_if_damaged(&config, error);
+    let mark_if_corrupt = |error: &anyhow::Error| {
+        rebuild::mark_if_corrupt(&config, error);
     };
-    let founding =
-        open(&config, version, store, kept, Some(metrics.clone())).inspect_err(damaged)?;
-    let context = &founding.context;
+    let bootstrap = open(
+        &config,
+        version,
+        store,
+        identity_file,
+        Some(metrics.clone()),
+    )
+    .inspect_err(mark_if_corrupt)?;
+    let context = &bootstrap.context;
     context.spawn(housekeeping::run(Arc::clone(context), metrics));
     context.spawn(reload::run(Arc::clone(context), hangups, load, filter));
-    tracing::info!(node = %context.me, name = config.name, "the node starts");
+    tracing::info!(node = %context.node_id, name = config.name, "the node starts");
 
     let local_client = ports.local_client;
-    let listeners = Listeners::start(ports, &founding, certificate.as_ref()).await;
+    let listeners = Listeners::start(ports, &bootstrap, certificate.as_ref()).await;
     if let Some(certificate) = certificate.clone() {
         let node = Arc::clone(context);
-        let report = move |warning| node.health.note("certificate", warning);
-        context.spawn(async move { certificate.follow(report).await });
+        let report = move |warning| node.health.set_warning("certificate", warning);
+        context.spawn(async move { certificate.watch_files(report).await });
     }
     let node = tokio::select! {
-        node = join(&founding) => Some(node.inspect_err(damaged)?),
+        node = join(&bootstrap) => Some(node.inspect_err(mark_if_corrupt)?),
         () = stop.cancelled() => None,
         () = context.store_failed.cancelled() => None,
     };
     if let Some(node) = &node {
         listeners.serve(node, bucket);
-        do_external_jobs(node, sms_provider, push_services);
-        if let Some(canary) = Canary::of(context, local_client, certificate) {
+        spawn_job_workers(node, sms_provider, push_services);
+        if let Some(canary) = Canary::from_context(context, local_client, certificate) {
             context.spawn(canary.run());
         }
     }
@@ -132,62 +140,62 @@ pub async fn run(config: Config, version: &str, load: Load) -> anyhow::Result<En
 }
 
 /// Starts the workers that send PINs to phones, wake devices and call webhooks.
-fn do_external_jobs(node: &Core, provider: Option<sms::Provider>, services: push::Services) {
+fn spawn_job_workers(node: &Core, provider: Option<sms::Provider>, services: push::PushClients) {
     let (context, router) = (&node.router.context, || Arc::clone(&node.router));
     let mut jobs = node.router.replicas.external_jobs().into_iter();
-    if let Some(texts) = jobs.next() {
-        let worker = Worker::new(router(), sms::Texts::new(router(), provider));
-        context.spawn(worker.run(texts));
+    if let Some(sms_jobs) = jobs.next() {
+        let worker = Worker::new(router(), sms::SmsHandler::new(router(), provider));
+        context.spawn(worker.run(sms_jobs));
     }
     let workers = Webhooks::new(Arc::clone(&node.sessions), ["repeated", "first"]);
-    for (webhooks, calls) in workers.into_iter().zip(jobs.by_ref().rev()) {
-        context.spawn(Worker::new(router(), webhooks).run(calls));
+    for (webhooks, webhook_jobs) in workers.into_iter().zip(jobs.by_ref().rev()) {
+        context.spawn(Worker::new(router(), webhooks).run(webhook_jobs));
     }
     let services = Arc::new(services);
-    for (service, wakes) in push::ALL.into_iter().zip(jobs) {
-        let wake = push::Wakes::new(router(), Arc::clone(&services), service);
-        context.spawn(Worker::new(router(), wake).run(wakes));
+    for (service, push_jobs) in push::ALL_SERVICES.into_iter().zip(jobs) {
+        let handler = push::PushHandler::new(router(), Arc::clone(&services), service);
+        context.spawn(Worker::new(router(), handler).run(push_jobs));
     }
 }
 
 /// Ends the node: first its leaderships and sessions, then its tasks and listeners. After a failed sync it ends at once,
 /// because this process must not answer any more.
-async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) -> Ended {
+async fn drain(context: &NodeContext, node: Option<Core>, listeners: Listeners) -> ExitReason {
     let has_failed = || context.store_failed.is_cancelled();
     if let Some(node) = node
         && !has_failed()
     {
-        context.health.stopping();
+        context.health.set_stopping();
         // Load balancers learn of it now, and still send clients here.
-        let serves_on = Duration::from_millis(context.config.drain_after_ms);
+        let drain_delay = Duration::from_millis(context.config.drain_after_ms);
         let failure = context.store_failed.cancelled();
-        if tokio::time::timeout(serves_on, failure).await.is_err() {
+        if tokio::time::timeout(drain_delay, failure).await.is_err() {
             node.drain().await;
         }
     }
     context.shutdown.cancel();
     if !has_failed() {
-        listeners.finish().await;
+        listeners.wait_closed().await;
     }
     if has_failed() {
-        Ended::Failed
+        ExitReason::Failed
     } else {
-        Ended::Stopped
+        ExitReason::Stopped
     }
 }
 
 /// Prepares the process: its log and its metrics. Warns of settings that are not safe.
 fn configure(config: &Config) -> anyhow::Result<(Exposition, telemetry::Filter)> {
-    check_processor()?;
+    check_cpu_features()?;
     let filter = telemetry::init(&config.log)?;
     let metrics = metrics::install()?;
-    metrics::set_bounds(config);
-    if let Some(address) = config.unencrypted_clients() {
+    metrics::export_limits(config);
+    if let Some(address) = config.plaintext_listener() {
         tracing::warn!(%address, "serving clients beyond loopback without encryption (insecure = true)");
     }
-    if let Some(sabotage) = failpoints::chosen() {
+    if let Some(failpoint) = failpoints::chosen() {
         tracing::error!(
-            name = sabotage.name(),
+            name = failpoint.name(),
             "this node breaks one of its guarantees on purpose, for a test"
         );
     }
@@ -196,7 +204,7 @@ fn configure(config: &Config) -> anyhow::Result<(Exposition, telemetry::Filter)>
 
 /// Checks that the processor has the instructions that RocksDB's checksums are compiled to. A virtual machine with a
 /// generic processor model may lack them; the process would then die in its first write.
-pub fn check_processor() -> anyhow::Result<()> {
+pub fn check_cpu_features() -> anyhow::Result<()> {
     #[cfg(target_arch = "x86_64")]
     anyhow::ensure!(
         is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq"),
@@ -207,12 +215,12 @@ pub fn check_processor() -> anyhow::Result<()> {
 
 /// Binds all ports as [`run`] does, and releases them again.
 pub fn check_ports(config: &Config) -> anyhow::Result<()> {
-    let descriptors = Descriptors::claim(config.session.sessions_max);
+    let descriptors = FdBudget::allocate(config.session.sessions_max);
     Ports::bind(config, &descriptors).map(drop)
 }
 
 /// Makes the data directory, or closes an existing one to other users.
-fn make_data_dir(path: &Path) -> anyhow::Result<()> {
+fn create_data_dir(path: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
     std::fs::DirBuilder::new()
         .recursive(true)
@@ -229,43 +237,43 @@ fn open(
     config: &Config,
     version: &str,
     store: Arc<dyn Store>,
-    kept: Option<IdentityFile>,
+    identity_file: Option<IdentityFile>,
     metrics: Option<Exposition>,
-) -> anyhow::Result<Arc<Founding>> {
-    let identity = identity::of_store(&*store, kept.as_ref())?;
-    let ages = StoreAges::new(identity.store, rand::random(), Arc::clone(&store))?;
+) -> anyhow::Result<Arc<Bootstrap>> {
+    let identity = identity::load_or_create(&*store, identity_file.as_ref())?;
+    let sync_counts = SyncCounts::new(identity.store, rand::random(), Arc::clone(&store))?;
     let record = NodeRecord {
-        sync_count: Some(ages.opened()),
+        sync_count: Some(sync_counts.at_open()),
         version: version.to_owned(),
-        ..record(config, identity.id)
+        ..node_record(config, identity.id)
     };
     let blobs = blobs(config);
     blobs.recover().context("cannot read the files of users")?;
     let store_failed = CancellationToken::new();
     let context = NodeContext {
-        me: NodeId::parse(&record.id)?,
+        node_id: NodeId::parse(&record.id)?,
         record,
         config: config.clone(),
         reloaded: watch::Sender::new(Arc::new(config.clone())),
         request_timeout: REQUEST_TIMEOUT,
         syncer: start_syncer(Arc::clone(&store), store_failed.clone())?,
-        ages: Arc::new(ages),
+        sync_counts: Arc::new(sync_counts),
         blobs: Arc::new(blobs),
         store,
-        wall: system_wall_clock(),
+        wall_clock: system_wall_clock(),
         health: Health::default(),
-        newcomers: Newcomers::default(),
+        join_requests: JoinRequests::default(),
         metrics,
         placements: watch::Sender::default(),
         store_failed,
         shutdown: CancellationToken::new(),
     };
-    Founding::load(Arc::new(context), kept)
+    Bootstrap::load(Arc::new(context), identity_file)
 }
 
 /// What the node with this id tells the others of itself.
-fn record(config: &Config, id: String) -> NodeRecord {
-    versions::announced(NodeRecord {
+fn node_record(config: &Config, id: String) -> NodeRecord {
+    versions::with_feature_levels(NodeRecord {
         id,
         name: config.name.clone(),
         peer_address: config.advertised_peer(),
@@ -291,37 +299,43 @@ fn start_syncer(store: Arc<dyn Store>, failed: CancellationToken) -> anyhow::Res
 }
 
 /// Waits until the node belongs to a cluster, then builds its core on this machine's disk, network and clock.
-async fn join(founding: &Arc<Founding>) -> anyhow::Result<Core> {
-    let context = &founding.context;
-    let plan = founding.wait().await?;
-    founding.greet().await?;
-    let links = open_links(founding, plan.cluster_id.clone());
-    context.spawn(look_for_others(Arc::clone(founding), links.lost()));
-    context.spawn(identity::follow(Arc::clone(context)));
-    context.spawn(admin_token::follow(Arc::clone(context)));
+async fn join(bootstrap: &Arc<Bootstrap>) -> anyhow::Result<Core> {
+    let context = &bootstrap.context;
+    let plan = bootstrap.wait_for_cluster().await?;
+    bootstrap.announce().await?;
+    let links = open_links(bootstrap, plan.cluster_id.clone());
+    context.spawn(run_peer_discovery(
+        Arc::clone(bootstrap),
+        links.unreachable_nodes(),
+    ));
+    context.spawn(identity::keep_updated(Arc::clone(context)));
+    context.spawn(admin_token::keep_updated(Arc::clone(context)));
     let core = Core::build(Arc::clone(context), links, plan).await?;
     housekeeping::start(&core.replicas);
     Ok(core)
 }
 
-async fn look_for_others(founding: Arc<Founding>, lost: watch::Receiver<BTreeSet<NodeId>>) {
-    if let Err(error) = founding.look_for_others(lost).await {
+async fn run_peer_discovery(
+    bootstrap: Arc<Bootstrap>,
+    unreachable: watch::Receiver<BTreeSet<NodeId>>,
+) {
+    if let Err(error) = bootstrap.discover_peers(unreachable).await {
         tracing::error!(%error, "the node ends");
-        rebuild::condemn_if_damaged(&founding.context.config, &error);
-        founding.context.store_failed.cancel();
+        rebuild::mark_if_corrupt(&bootstrap.context.config, &error);
+        bootstrap.context.store_failed.cancel();
     }
 }
 
-fn open_links(founding: &Arc<Founding>, cluster_id: String) -> Links {
-    let (context, addresses) = (&founding.context, Arc::clone(founding));
+fn open_links(bootstrap: &Arc<Bootstrap>, cluster_id: String) -> Links {
+    let (context, addresses) = (&bootstrap.context, Arc::clone(bootstrap));
     let dialer = Dialer::new(
         cluster_id,
-        Arc::clone(&founding.trust.client),
+        Arc::clone(&bootstrap.trust.client),
         Arc::new(move |node| addresses.addresses_of(node)),
-        Arc::clone(&context.ages),
+        Arc::clone(&context.sync_counts),
     );
     Links::new(
-        context.me,
+        context.node_id,
         LinkLimits::default(),
         Arc::new(dialer),
         rand::random(),

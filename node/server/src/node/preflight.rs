@@ -17,7 +17,7 @@ use super::restore;
 pub struct Resources {
     pub certificate: Option<Arc<Certificate>>,
     pub(super) sms_provider: Option<sms::Provider>,
-    pub(super) push_services: push::Services,
+    pub(super) push_services: push::PushClients,
     pub(super) bucket: Option<Bucket>,
 }
 
@@ -26,11 +26,11 @@ pub struct Resources {
 /// # Errors
 /// The first reason why a node cannot start with this config.
 pub async fn preflight(config: &Config) -> anyhow::Result<Resources> {
-    restore::check_is_over(&config.data_dir)?;
+    restore::check_no_incomplete_restore(&config.data_dir)?;
     Ok(Resources {
         certificate: load_certificate(config).await?,
         sms_provider: sms::Provider::load(&config.sms)?,
-        push_services: push::Services::load(&config.push)?,
+        push_services: push::PushClients::load(&config.push)?,
         bucket: Bucket::open(&config.media).context("cannot use media.bucket")?,
     })
 }
@@ -41,7 +41,7 @@ async fn load_certificate(config: &Config) -> anyhow::Result<Option<Arc<Certific
     if tls.certificate.as_os_str().is_empty() {
         return Ok(None);
     }
-    let (chain, key) = (tls.certificate.clone(), tls.key.clone());
-    let loaded = Certificate::load(chain, key, &config.cluster.tokens).await;
+    let (certificate_path, key_path) = (tls.certificate.clone(), tls.key.clone());
+    let loaded = Certificate::load(certificate_path, key_path, &config.cluster.tokens).await;
     loaded.map(Some).context("tls.certificate and tls.key")
 }

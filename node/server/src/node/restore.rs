@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use roost_base::audit_log::{Action, AdminLog, Line, Position};
+use roost_base::audit_log::{Action, AuditLog, AuditRecord, Position};
 use roost_base::auth::{AdminToken, ClusterSecret};
 use roost_base::config::Config;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
@@ -38,20 +38,20 @@ use crate::backup::Backup;
 use crate::backup::replay::Replay;
 
 /// This file is in the data directory until the restoration is complete.
-const UNFINISHED: &str = "restoring";
+const IN_PROGRESS_MARKER: &str = "restoring";
 
 /// Files that the store may keep open.
 const OPEN_FILES_MAX: usize = 512;
 
 /// Files of users that are written at the same time.
-const FILES_AT_ONCE: usize = 4;
+const FILE_CONCURRENCY: usize = 4;
 
 /// Maximum number of restores that a cluster reports to its clients.
 const RESTORES_MAX: usize = 16;
 
 /// The result of a restore.
 #[derive(Debug, Default)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The id of the new cluster.
     pub cluster_id: String,
     /// Accounts of all shards.
@@ -61,9 +61,9 @@ pub struct Restored {
 }
 
 /// Rejects a data directory whose restoration has ended early.
-pub(super) fn check_is_over(data_dir: &Path) -> Result<()> {
+pub(super) fn check_no_incomplete_restore(data_dir: &Path) -> Result<()> {
     ensure!(
-        !data_dir.join(UNFINISHED).exists(),
+        !data_dir.join(IN_PROGRESS_MARKER).exists(),
         "{} holds an unfinished restoration: empty it, and run `roost restore` again",
         data_dir.display()
     );
@@ -81,21 +81,21 @@ pub async fn restore(
     config: &Config,
     backup: &mut Backup<'_>,
     replay: &mut Replay,
-    may_lack_files: bool,
-) -> Result<Restored> {
-    let bucket = check(config, backup)?;
-    let flaws = backup.verify().await;
-    let files = flaws.files.len();
-    if let Some(first) = flaws.states.into_iter().next() {
+    allow_missing_files: bool,
+) -> Result<RestoreSummary> {
+    let bucket = check_compatible(config, backup)?;
+    let problems = backup.verify().await;
+    let files = problems.files.len();
+    if let Some(first) = problems.states.into_iter().next() {
         return Err(first.context("nothing is restored; choose an older backup with --backup"));
     }
-    if let (Some(first), false) = (flaws.files.into_iter().next(), may_lack_files) {
+    if let (Some(first), false) = (problems.files.into_iter().next(), allow_missing_files) {
         return Err(first.context(format!(
             "nothing is restored, because {files} files of users are lost; see --without-lost-files"
         )));
     }
-    let written = write(config, backup, replay, bucket).await;
-    written.with_context(|| {
+    let result = write_data_dir(config, backup, replay, bucket).await;
+    result.with_context(|| {
         let directory = config.data_dir.display();
         format!(
             "the restore into {directory} is incomplete; fix the cause, empty it, and restore again"
@@ -104,14 +104,14 @@ pub async fn restore(
 }
 
 /// Writes the data directory from a backup that has been verified.
-async fn write(
+async fn write_data_dir(
     config: &Config,
     backup: &Backup<'_>,
     replay: &mut Replay,
     bucket: Option<Bucket>,
-) -> Result<Restored> {
+) -> Result<RestoreSummary> {
     let id = rand::random();
-    let restores = restores(config, &backup.contents, id);
+    let restores = restore_history(config, &backup.manifest, id);
     backup
         .repository
         .progress
@@ -119,22 +119,23 @@ async fn write(
 
     let directory = &config.data_dir;
     rustix::process::umask(Mode::from_raw_mode(0o077));
-    super::make_data_dir(directory)?;
-    File::create_new(directory.join(UNFINISHED)).context("cannot write the data directory")?;
+    super::create_data_dir(directory)?;
+    File::create_new(directory.join(IN_PROGRESS_MARKER))
+        .context("cannot write the data directory")?;
     File::open(directory)?.sync_all()?;
     let (store, _) = rebuild::open(config, OPEN_FILES_MAX)?;
     let token = AdminToken::from_random(rand::random());
-    let node = identity::of_store(&*store, None)?.id;
-    let plan = plan(config, backup, node, &token, restores)?;
-    let mut restored = Restored {
+    let node = identity::load_or_create(&*store, None)?.id;
+    let plan = new_plan(config, backup, node, &token, restores)?;
+    let mut summary = RestoreSummary {
         cluster_id: plan.cluster_id.clone(),
-        ..Restored::default()
+        ..RestoreSummary::default()
     };
     for shard in 0..plan.shards {
-        let shard = NewShard::import(backup, &store, &plan, shard, Leap::restore(id)).await?;
-        shard.catch_up(config, backup, replay, &mut restored)?;
+        let shard = RestoredShard::import(backup, &store, &plan, shard, Leap::restore(id)).await?;
+        shard.catch_up(config, backup, replay, &mut summary)?;
     }
-    let bucket = bucket.map(|bucket| bucket.of_cluster(&plan.cluster_id));
+    let bucket = bucket.map(|bucket| bucket.for_cluster(&plan.cluster_id));
     restore_files(backup, Arc::new(super::blobs(config)), bucket.as_ref()).await?;
 
     let meta = local_replicas::active(ShardId::META.0, replica_of(&plan, ShardId::META)?.0);
@@ -143,23 +144,23 @@ async fn write(
     store.write(batch)?;
     local_replicas::write(&*store, &[meta])?;
     token.write_new(&admin_token::path(directory))?;
-    fs::remove_file(directory.join(UNFINISHED))?;
+    fs::remove_file(directory.join(IN_PROGRESS_MARKER))?;
     File::open(directory)?.sync_all()?;
-    Ok(restored)
+    Ok(summary)
 }
 
 /// Checks that the backup fits this node. Returns the bucket for files, if there is one.
-fn check(config: &Config, backup: &Backup<'_>) -> Result<Option<Bucket>> {
-    super::check_processor()?;
-    let (contents, directory) = (&backup.contents, config.data_dir.display());
+fn check_compatible(config: &Config, backup: &Backup<'_>) -> Result<Option<Bucket>> {
+    super::check_cpu_features()?;
+    let (contents, directory) = (&backup.manifest, config.data_dir.display());
     ensure!(
         is_empty(&config.data_dir).with_context(|| format!("cannot read {directory}"))?,
         "{directory} is not empty; a backup is only restored into a new data directory"
     );
     let (min, max) = (versions::FEATURE_LEVEL_MIN, versions::feature_level());
-    versions::check_active(contents.active_level, min, max).map_err(anyhow::Error::msg)?;
+    versions::check_active_level(contents.active_level, min, max).map_err(anyhow::Error::msg)?;
     let cluster = &config.cluster;
-    cluster.check_fixed(
+    cluster.check_immutable(
         contents.shard_bytes.len() as u32,
         contents.replication_factor,
     )?;
@@ -181,23 +182,23 @@ fn is_empty(directory: &Path) -> io::Result<bool> {
 }
 
 /// Returns the restores of the new cluster, oldest first.
-fn restores(config: &Config, contents: &BackupManifest, id: u64) -> Vec<RestoreInfo> {
+fn restore_history(config: &Config, contents: &BackupManifest, id: u64) -> Vec<RestoreInfo> {
     let now_ms = system_wall_clock()();
     // A time in the future is from a wrong clock. Clients then resend all that they still can.
     let backup_ms = match contents.time_ms {
         time_ms if time_ms <= now_ms => time_ms,
         _ => now_ms.saturating_sub(config.queue.dedup_window_ms),
     };
-    let mut all = contents.restores.clone();
-    all.push(RestoreInfo {
+    let mut history = contents.restores.clone();
+    history.push(RestoreInfo {
         id,
         backup_ms,
         restored_ms: now_ms,
     });
-    all.split_off(all.len().saturating_sub(RESTORES_MAX))
+    history.split_off(history.len().saturating_sub(RESTORES_MAX))
 }
 
-fn plan(
+fn new_plan(
     config: &Config,
     backup: &Backup<'_>,
     node: String,
@@ -206,14 +207,14 @@ fn plan(
 ) -> Result<Plan> {
     let plan = placement::plan(
         uuid::Uuid::from_bytes(rand::random()).to_string(),
-        vec![super::record(config, node)],
-        backup.contents.shard_bytes.len() as u32,
-        backup.contents.replication_factor,
+        vec![super::node_record(config, node)],
+        backup.manifest.shard_bytes.len() as u32,
+        backup.manifest.replication_factor,
         token.hash().as_bytes().to_vec().into(),
     )?;
     Ok(Plan {
-        secret: backup.contents.secret.clone(),
-        active_level: backup.contents.active_level,
+        secret: backup.manifest.secret.clone(),
+        active_level: backup.manifest.active_level,
         restores,
         ..plan
     })
@@ -226,7 +227,7 @@ fn replica_of(plan: &Plan, shard: ShardId) -> Result<ReplicaId> {
 }
 
 /// The state of a restored shard, before any node has opened it.
-struct NewShard {
+struct RestoredShard {
     machine: UserShard,
     view: View,
     /// The end of the shard's log in the backup.
@@ -235,7 +236,7 @@ struct NewShard {
     start: Position,
 }
 
-impl NewShard {
+impl RestoredShard {
     async fn import(
         backup: &Backup<'_>,
         store: &Arc<dyn Store>,
@@ -250,7 +251,7 @@ impl NewShard {
         };
         let replica = replica_of(plan, machine.shard)?;
         let mut import = Import::new(Arc::clone(store), machine.shard, replica)?;
-        let mut chunks = backup.shard(shard).await?;
+        let mut chunks = backup.open_shard(shard).await?;
         while let Some(chunk) = chunks.next().await? {
             import.accept(chunk)?;
         }
@@ -269,7 +270,7 @@ impl NewShard {
         Ok(Self {
             machine,
             view,
-            end: position(&backup.contents.cluster_id, term),
+            end: position(&backup.manifest.cluster_id, term),
             start: position(&plan.cluster_id, term + leap.distance),
         })
     }
@@ -281,48 +282,48 @@ impl NewShard {
         config: &Config,
         backup: &Backup<'_>,
         replay: &mut Replay,
-        restored: &mut Restored,
+        summary: &mut RestoreSummary,
     ) -> Result<()> {
-        let files = backup.contents.files.iter();
+        let files = backup.manifest.files.iter();
         for file in
             files.filter(|it| it.shard == self.machine.shard.0 && it.copy() != FileCopy::Stored)
         {
-            let forget = ChangeMedia {
+            let delete = ChangeMedia {
                 user: file.owner.clone(),
                 by_device: 0,
                 id: file.id.clone(),
                 step: Some(Step::Delete(true)),
             };
-            self.apply(config, Command::ChangeMedia(forget))?;
+            self.apply(config, Command::ChangeMedia(delete))?;
         }
         let apply = |command| self.apply(config, command);
         let applied = replay.run(&reader(&self.view), &self.end, &self.machine.secret, apply)?;
         // The new cluster may be lost before its first backup, and the old logs may be gone by
         // then. Blocks are left out, because they name a phone number.
-        let log = AdminLog::new(&config.data_dir);
+        let log = AuditLog::new(&config.data_dir);
         for line in applied
             .into_iter()
             .filter(|line| line.command != Action::Block)
         {
-            let line = Line {
+            let line = AuditRecord {
                 replayed_at: Some(self.start.clone()),
                 ..line
             };
             log.append(&line).context("cannot write admin.log")?;
         }
-        let sums = reader(&self.view).applied()?;
-        restored.accounts += sums.accounts;
-        restored.entries += sums.queued_entries;
+        let totals = reader(&self.view).applied()?;
+        summary.accounts += totals.accounts;
+        summary.entries += totals.queued_entries;
         Ok(())
     }
 
     /// Applies a command at the time of the backup. False if it is rejected.
     fn apply(&self, config: &Config, command: Command) -> Result<bool> {
-        let sums = reader(&self.view).applied()?;
+        let totals = reader(&self.view).applied()?;
         let batch = storage::Batch {
-            time_ms: sums.time_ms,
-            ahead_ms: sums.ahead_ms,
-            feature_level: sums.level,
+            time_ms: totals.time_ms,
+            ahead_ms: totals.ahead_ms,
+            feature_level: totals.level,
             limits: Some(replica::limits(config)),
             commands: vec![storage::Command {
                 command: Some(command),
@@ -345,14 +346,14 @@ async fn restore_files(
     bucket: Option<&Bucket>,
 ) -> Result<()> {
     let files = backup
-        .contents
+        .manifest
         .files
         .iter()
         .filter(|file| file.copy() == FileCopy::Stored);
-    let written =
+    let writes =
         files.map(|file| restore_file(backup, file, &blobs, bucket.filter(|_| file.is_in_bucket)));
-    stream::iter(written)
-        .buffer_unordered(FILES_AT_ONCE)
+    stream::iter(writes)
+        .buffer_unordered(FILE_CONCURRENCY)
         .try_collect()
         .await
 }
@@ -363,16 +364,16 @@ async fn restore_file(
     blobs: &Arc<Blobs>,
     bucket: Option<&Bucket>,
 ) -> Result<()> {
-    const BUCKET: &str = "media.bucket takes no files";
+    const BUCKET_ERROR: &str = "media.bucket takes no files";
     let (shard, size) = (ShardId(file.shard), file.size);
     let id = BlobId::parse(&file.id).context("the backup names an invalid file")?;
-    let mut blocks = backup.file(file).await?;
+    let mut blocks = backup.open_file(file).await?;
     if let Some(bucket) = bucket {
         let mut writer = bucket.write((shard, id));
         while let Some(block) = blocks.next().await? {
-            writer.put(block).await.context(BUCKET)?;
+            writer.put(block).await.context(BUCKET_ERROR)?;
         }
-        return writer.finish().await.context(BUCKET);
+        return writer.finish().await.context(BUCKET_ERROR);
     }
     let mut offset = 0;
     while let Some(block) = blocks.next().await? {

@@ -22,44 +22,47 @@ const EXIT_CODE: i32 = 2;
 ///
 /// # Errors
 /// If no thread can be started, or signals cannot be received.
-pub(super) fn told(exit_with_stdin: bool, serves_on: Duration) -> io::Result<CancellationToken> {
-    let limit = serves_on + DRAIN_MAX + CLOSE_MAX;
+pub(super) fn listen(
+    exit_with_stdin: bool,
+    drain_delay: Duration,
+) -> io::Result<CancellationToken> {
+    let deadline = drain_delay + DRAIN_MAX + CLOSE_MAX;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let stop = CancellationToken::new();
-    let told = stop.clone();
-    let mut terminated = {
+    let requested = stop.clone();
+    let mut sigterm = {
         let _entered = runtime.enter();
         signal(SignalKind::terminate())?
     };
-    let watch = async move {
+    let watchdog = async move {
         tokio::select! {
-            _ = terminated.recv() => {}
+            _ = sigterm.recv() => {}
             _ = tokio::signal::ctrl_c() => {}
-            () = told.cancelled() => {}
+            () = requested.cancelled() => {}
         }
-        told.cancel();
-        tokio::time::sleep(limit).await;
+        requested.cancel();
+        tokio::time::sleep(deadline).await;
     };
     let thread = thread::Builder::new().name("stop".to_owned());
     thread.spawn(move || {
-        runtime.block_on(watch);
-        end(limit);
+        runtime.block_on(watchdog);
+        force_exit(deadline);
     })?;
     if exit_with_stdin {
-        let told = stop.clone();
+        let requested = stop.clone();
         // Standard input has its own thread, because a read cannot be cancelled and must not delay the runtime's end.
         thread::spawn(move || {
             let _ = io::copy(&mut io::stdin(), &mut io::sink());
-            told.cancel();
+            requested.cancel();
         });
     }
     Ok(stop)
 }
 
 /// Ends the process. Nothing acknowledged is lost, because requests that still wait for a sync have not been answered.
-fn end(after: Duration) {
+fn force_exit(after: Duration) {
     tracing::error!(
         after_s = after.as_secs(),
         "the node was told to stop and still waits, most likely for its disk; the process ends now. Everything that it \

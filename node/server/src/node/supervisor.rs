@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_base::{failpoints, metrics};
 use roost_cluster::context::{NodeContext, Placement};
-use roost_cluster::raft::Failed;
+use roost_cluster::raft::GroupFailure;
 use roost_cluster::replica::{Replica, Replicas};
 use roost_cluster::router::Router;
 use roost_proto::storage::{LocalReplica, Plan, ReplicaState};
@@ -25,7 +25,7 @@ use super::moves::Moves;
 use super::{local_replicas, rebuild};
 
 /// Interval between two rounds.
-const TICK: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens the replicas that are on the disk. A damaged one is marked as failed, and the node continues with the others.
 /// `plan` is the one that the cluster was created with.
@@ -34,20 +34,23 @@ const TICK: Duration = Duration::from_secs(1);
 /// A store that fails, or that another version wrote.
 pub(crate) async fn open_all(replicas: &Arc<Replicas>, plan: &Plan) -> anyhow::Result<()> {
     let context = &replicas.context;
-    let founded = Placement::from_state(&placement::founded(plan))?;
+    let initial_placement = Placement::from_state(&placement::initial_state(plan))?;
     let replica_rows = local_replicas::all(&*context.store)?;
     let is_active = |local: &&LocalReplica| local.state() == ReplicaState::Active;
     for local in replica_rows.iter().filter(is_active) {
-        let members = founded.replicas(ShardId(local.shard)).iter().copied();
+        let members = initial_placement
+            .replicas(ShardId(local.shard))
+            .iter()
+            .copied();
         let members: BTreeMap<ReplicaId, NodeId> = members.collect();
         // Only a founding replica initializes its group, with the members that all of them have in the plan. A later replica
         // is added by its shard's leader.
-        let is_founding = members.contains_key(&ReplicaId(local.replica));
-        open(replicas, local, is_founding.then_some(members)).await?;
+        let is_initial = members.contains_key(&ReplicaId(local.replica));
+        open(replicas, local, is_initial.then_some(members)).await?;
     }
     // Set before the node answers any probe, so that a node that is rebuilding is never reported as ready.
-    let progress = rebuild::progress(context.me, &context.placement(), &replica_rows);
-    context.health.rebuilds(progress);
+    let progress = rebuild::progress(context.node_id, &context.placement(), &replica_rows);
+    context.health.set_rebuild_progress(progress);
     Ok(())
 }
 
@@ -60,7 +63,7 @@ async fn open(
     let Err(error) = replicas.open(row, members).await else {
         return Ok(());
     };
-    let Some(reason) = error.damage() else {
+    let Some(reason) = error.corruption() else {
         return Err(error).with_context(|| format!("cannot open shard {shard}"));
     };
     tracing::error!(%shard, replica = %id, reason, "a replica is damaged; it does not start");
@@ -92,12 +95,12 @@ impl Supervisor {
     /// Runs until the node shuts down.
     pub(crate) async fn run(self) {
         let shutdown = &self.context.shutdown;
-        let mut tick = tokio::time::interval(TICK);
+        let mut tick = tokio::time::interval(ROUND_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while shutdown.run_until_cancelled(tick.tick()).await.is_some() {
-            if let Err(error) = self.round().await {
+            if let Err(error) = self.run_round().await {
                 tracing::error!(%error, "cannot supervise this node's replicas");
-                if rebuild::condemn_if_damaged(&self.context.config, &error) {
+                if rebuild::mark_if_corrupt(&self.context.config, &error) {
                     self.context.store_failed.cancel();
                 }
             }
@@ -109,33 +112,33 @@ impl Supervisor {
     /// 3. Records lost replicas, and reports them and the failed ones.
     /// 4. Opens the new replicas that the cluster has ordered here, and changes the members of shards led here.
     /// 5. Asks for missing replacements. When there are none, deletes the former store.
-    async fn round(&self) -> anyhow::Result<()> {
+    async fn run_round(&self) -> anyhow::Result<()> {
         self.check_replicas().await?;
         let mut replica_rows = local_replicas::all(&*self.context.store)?;
-        self.moves.forget_moved(&mut replica_rows).await?;
+        self.moves.retire_moved(&mut replica_rows).await?;
         let placement = self.context.placement();
         replica_rows.extend(self.record_lost(&placement, &replica_rows).await?);
         self.report(&placement, &replica_rows);
-        for order in placement.moves() {
-            if let Some(row) = self.moves.ordered(order, &replica_rows) {
+        for replica_move in placement.moves() {
+            if let Some(row) = self.moves.incoming_replica(replica_move, &replica_rows) {
                 local_replicas::write(&*self.context.store, std::slice::from_ref(&row))?;
                 open(&self.replicas, &row, None).await?;
             }
         }
         for replica in self.replicas.all() {
-            self.moves.lead(&replica);
+            self.moves.reconcile_membership(&replica);
         }
         for local in replica_rows
             .iter()
             .filter(|local| local_replicas::needs_replacement(local))
         {
-            if self.moves.replace(local).await.is_err() {
+            if self.moves.request_replacement(local).await.is_err() {
                 break;
             }
         }
         // All replicas that the meta shard places here are here, so the former store is no longer needed.
         if placement.epoch > 0 && !replica_rows.iter().any(local_replicas::needs_replacement) {
-            self.delete_aside().await;
+            self.delete_quarantined_stores().await;
         }
         Ok(())
     }
@@ -143,15 +146,17 @@ impl Supervisor {
     /// Looks for replicas that have failed: restarts them, or takes them out of service.
     async fn check_replicas(&self) -> anyhow::Result<()> {
         for replica in self.replicas.all() {
-            let failed = replica.group().state().now().failed.clone();
-            match failed.or_else(|| replica.damage().map(Failed::Corrupt)) {
+            let failed = replica.group().state().current().failure.clone();
+            match failed.or_else(|| replica.corruption().map(GroupFailure::Corrupt)) {
                 None => {}
-                Some(Failed::Corrupt(reason)) => self.remove_damaged(&replica, reason).await?,
-                Some(Failed::Store(reason)) => {
+                Some(GroupFailure::Corrupt(reason)) => {
+                    self.remove_corrupt(&replica, reason).await?
+                }
+                Some(GroupFailure::Store(reason)) => {
                     tracing::error!(shard = %replica.shard(), reason, "the store failed; the node ends");
                     self.context.store_failed.cancel();
                 }
-                Some(Failed::Died(reason)) => self.restart(&replica, &reason).await?,
+                Some(GroupFailure::Crashed(reason)) => self.restart(&replica, &reason).await?,
             }
         }
         Ok(())
@@ -163,12 +168,13 @@ impl Supervisor {
         placement: &Placement,
         replica_rows: &[LocalReplica],
     ) -> anyhow::Result<Vec<LocalReplica>> {
-        let store_id = self.context.ages.opened().store;
-        let mut lost = rebuild::lost(self.context.me, store_id, placement, replica_rows);
+        let store_id = self.context.sync_counts.at_open().store;
+        let mut lost =
+            rebuild::find_lost_replicas(self.context.node_id, store_id, placement, replica_rows);
         if lost.is_empty() {
             return Ok(lost);
         }
-        if failpoints::on(Break::IdReused) {
+        if failpoints::on(Failpoint::IdReused) {
             for row in &mut lost {
                 *row = local_replicas::active(row.shard, row.replica);
                 open(&self.replicas, row, None).await?;
@@ -188,25 +194,27 @@ impl Supervisor {
                 .iter()
                 .filter(move |local| local.state() == state)
         };
-        let damaged: Vec<String> = in_state(ReplicaState::Failed)
+        let corrupt: Vec<String> = in_state(ReplicaState::Failed)
             .map(|local| format!("shard {}: {}", ShardId(local.shard), local.reason))
             .collect();
-        metrics::CORRUPT_REPLICAS.handle().set(damaged.len() as f64);
+        metrics::CORRUPT_REPLICAS.handle().set(corrupt.len() as f64);
         let lost = in_state(ReplicaState::Lost).count();
         metrics::LOST_REPLICAS.handle().set(lost as f64);
         let warning =
-            (!damaged.is_empty()).then(|| format!("damaged replicas: {}", damaged.join("; ")));
-        self.context.health.note("damage", warning);
-        let progress = rebuild::progress(self.context.me, placement, replica_rows);
-        self.context.health.rebuilds(progress);
+            (!corrupt.is_empty()).then(|| format!("damaged replicas: {}", corrupt.join("; ")));
+        self.context.health.set_warning("damage", warning);
+        let progress = rebuild::progress(self.context.node_id, placement, replica_rows);
+        self.context.health.set_rebuild_progress(progress);
     }
 
-    async fn delete_aside(&self) {
+    async fn delete_quarantined_stores(&self) {
         let data_dir = self.context.config.data_dir.clone();
-        if !rebuild::is_aside(&data_dir) {
+        if !rebuild::has_quarantined_store(&data_dir) {
             return;
         }
-        let deleted = tokio::task::spawn_blocking(move || rebuild::delete_aside(&data_dir)).await;
+        let deleted =
+            tokio::task::spawn_blocking(move || rebuild::delete_quarantined_stores(&data_dir))
+                .await;
         match deleted {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => {
@@ -220,7 +228,7 @@ impl Supervisor {
     }
 
     /// Stops a damaged replica first, because its answers cannot be trusted, and then marks it as failed.
-    async fn remove_damaged(&self, replica: &Replica, reason: String) -> anyhow::Result<()> {
+    async fn remove_corrupt(&self, replica: &Replica, reason: String) -> anyhow::Result<()> {
         tracing::error!(shard = %replica.shard(), replica = %replica.id(), reason, "a replica is damaged; it stops");
         self.replicas.close(replica.shard()).await;
         local_replicas::mark_failed(&*self.context.store, replica.shard(), replica.id(), reason)?;

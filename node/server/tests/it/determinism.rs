@@ -19,7 +19,7 @@ use rand::{Rng as _, SeedableRng as _};
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_cluster::peer::memory::Network;
 use roost_cluster::peer::{LinkId, LinkLimits, LinkPushes, Peers, Service};
-use roost_cluster::raft::{GroupConfig, Keep, RaftGroup, Timing, heartbeat};
+use roost_cluster::raft::{GroupConfig, LogRetention, RaftGroup, Timing, heartbeat};
 use roost_cluster::rocks::{Options, RocksStore};
 use roost_cluster::syncer::Syncer;
 use roost_proto::peer::{AttachRequest, Detach, Grant, Request, Response, request, response};
@@ -31,14 +31,14 @@ use roost_state::shard::read::Reader;
 use roost_state::shard::{Machine, Txn};
 use roost_state::storage::keys::Home;
 use roost_state::storage::memory::MemoryStore;
-use roost_state::storage::{Batch as Writes, Store};
+use roost_state::storage::{Batch as WriteBatch, Store};
 use tokio_util::sync::CancellationToken;
 
 const SEEDS: [u64; 3] = [11, 12, 13];
 const COMMANDS: usize = 600;
 const BATCH_MAX: usize = 16;
 /// The task of a child process: `seed how`.
-const TASK: &str = "ROOST_DETERMINISM_TASK";
+const TASK_ENV: &str = "ROOST_DETERMINISM_TASK";
 const SHARD: ShardId = ShardId(0);
 
 /// Returns the seed of this test run: 0 unless the environment overrides it.
@@ -49,10 +49,10 @@ fn run_seed() -> u64 {
 /// Goal and method: see the module. One process applies the commands one by one. The other replicates batches to three
 /// replicas, restarts one of them, and fills the third by a snapshot. Both also apply the commands to the meta shard.
 #[test]
-fn two_processes_make_the_same_bytes_of_a_log() {
+fn same_log_produces_same_state_across_processes() {
     for seed in SEEDS.map(|seed| seed + run_seed()) {
-        let plain = in_child(seed, "plain");
-        let replicated = in_child(seed, "replicated");
+        let plain = run_child(seed, "plain");
+        let replicated = run_child(seed, "replicated");
         let [user, meta] = &plain[..] else {
             panic!("seed {seed}: {plain:?}");
         };
@@ -63,24 +63,24 @@ fn two_processes_make_the_same_bytes_of_a_log() {
 
 /// Goal: the logs test all commands. Method: each kind is accepted in at least one of 30 logs.
 #[test]
-fn commands_of_every_kind_are_accepted() {
-    let mut left = command_generator::kinds();
-    for log in (0..30).map(log) {
+fn logs_cover_every_command_kind() {
+    let mut remaining = command_generator::kinds();
+    for log in (0..30).map(generate_log) {
         let accepted = [
             apply(&command_generator::machine(), &log).1,
             apply(&MetaShard, &log).1,
         ];
         let accepted = accepted.concat();
-        left.retain(|kind| !accepted.contains(&discriminant(kind)));
+        remaining.retain(|kind| !accepted.contains(&discriminant(kind)));
     }
-    assert_eq!(left, []);
+    assert_eq!(remaining, []);
 }
 
 /// Goal: the log changes the state, and the digest tells states apart. Method: a log, and the same log with another
 /// end.
 #[test]
-fn another_log_makes_other_bytes() {
-    let mut log = log(SEEDS[0]);
+fn different_log_produces_different_digest() {
+    let mut log = generate_log(SEEDS[0]);
     let (all, accepted) = apply(&command_generator::machine(), &log);
     let accepted = accepted.len();
     assert!(accepted * 3 > COMMANDS, "{accepted} commands were accepted");
@@ -96,37 +96,37 @@ fn another_log_makes_other_bytes() {
 /// The work of the child processes. Does nothing when it is run by itself.
 #[test]
 fn child() {
-    let Ok(task) = std::env::var(TASK) else {
+    let Ok(task) = std::env::var(TASK_ENV) else {
         return;
     };
-    let (seed, how) = task.split_once(' ').expect("a seed and a way");
+    let (seed, mode) = task.split_once(' ').expect("a seed and a way");
     let seed = seed.parse().expect("a seed");
-    let mut digests = match how {
-        "plain" => vec![apply(&command_generator::machine(), &log(seed)).0],
+    let mut digests = match mode {
+        "plain" => vec![apply(&command_generator::machine(), &generate_log(seed)).0],
         _ => replicate(seed),
     };
-    digests.push(apply(&MetaShard, &log(seed)).0);
+    digests.push(apply(&MetaShard, &generate_log(seed)).0);
     for digest in digests {
         println!("digest {digest:032x}");
     }
 }
 
 /// Runs [`child`] in a separate process and returns the digests that it prints.
-fn in_child(seed: u64, how: &str) -> Vec<String> {
-    let this = std::env::current_exe().expect("a running test is a file");
-    let output = Process::new(this)
+fn run_child(seed: u64, mode: &str) -> Vec<String> {
+    let test_binary = std::env::current_exe().expect("a running test is a file");
+    let output = Process::new(test_binary)
         .args(["determinism::child", "--exact", "--nocapture"])
-        .env(TASK, format!("{seed} {how}"))
+        .env(TASK_ENV, format!("{seed} {mode}"))
         .output()
         .expect("this file can be run again");
-    let said = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success(),
-        "seed {seed}, {how}: {said}{}",
+        "seed {seed}, {mode}: {stdout}{}",
         String::from_utf8_lossy(&output.stderr)
     );
     // The test runner may have begun the line.
-    let digests = said
+    let digests = stdout
         .split("digest ")
         .skip(1)
         .filter_map(|rest| rest.get(..32));
@@ -152,7 +152,7 @@ fn apply(machine: &impl Machine, log: &[(u64, Kind)]) -> (u128, Vec<Discriminant
             Some(_) => true,
         };
         accepted.extend(is_accepted.then(|| discriminant(kind)));
-        let written = store.write(Writes(txn.into_ops()));
+        let written = store.write(WriteBatch(txn.into_ops()));
         written.expect("the store is whole");
     }
     let digest = Reader::new(&store, home).digest();
@@ -171,49 +171,54 @@ fn replicate(seed: u64) -> Vec<u128> {
         roost_cluster::raft::seed(seed);
         let dir = tempfile::tempdir().expect("a temporary directory");
         let network = Network::new(seed, LinkLimits::default());
-        let mut chance = StdRng::seed_from_u64(seed);
-        let log = log(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let log = generate_log(seed);
         let (first, rest) = log.split_at(COMMANDS / 3);
         let (second, third) = rest.split_at(COMMANDS / 3);
 
-        let on_rocks = Running::open(&network, 1, rocks(dir.path()).await).await;
-        let in_memory = Running::open(&network, 2, Arc::new(MemoryStore::new())).await;
-        for running in [&on_rocks, &in_memory] {
-            let founded = running.group.initialize(members()).await;
-            founded.expect("it is a member");
+        let on_rocks = RunningReplica::open(&network, 1, open_rocks(dir.path()).await).await;
+        let in_memory = RunningReplica::open(&network, 2, Arc::new(MemoryStore::new())).await;
+        for replica in [&on_rocks, &in_memory] {
+            let initialized = replica.group.initialize(members()).await;
+            initialized.expect("it is a member");
         }
-        propose(&[&on_rocks, &in_memory], first, &mut chance).await;
+        propose(&[&on_rocks, &in_memory], first, &mut rng).await;
         on_rocks.stop(&network).await;
-        let on_rocks = Running::open(&network, 1, rocks(dir.path()).await).await;
-        propose(&[&on_rocks, &in_memory], second, &mut chance).await;
-        for running in [&on_rocks, &in_memory] {
-            running.purge().await;
+        let on_rocks = RunningReplica::open(&network, 1, open_rocks(dir.path()).await).await;
+        propose(&[&on_rocks, &in_memory], second, &mut rng).await;
+        for replica in [&on_rocks, &in_memory] {
+            replica.purge().await;
         }
-        let late = Running::open(&network, 3, Arc::new(MemoryStore::new())).await;
+        let late = RunningReplica::open(&network, 3, Arc::new(MemoryStore::new())).await;
         let all = [&on_rocks, &in_memory, &late];
-        propose(&all, third, &mut chance).await;
-        let last = leader(&all).await.group.state().now().last_applied;
-        for running in all {
-            running.applies(last).await;
+        propose(&all, third, &mut rng).await;
+        let last = wait_for_leader(&all)
+            .await
+            .group
+            .state()
+            .current()
+            .last_applied;
+        for replica in all {
+            replica.wait_until_applied(last).await;
         }
         let generation = late.group.view().home().generation;
         assert!(generation > on_rocks.group.view().home().generation);
-        all.map(Running::digest).to_vec()
+        all.map(RunningReplica::digest).to_vec()
     })
 }
 
 /// A replica, and the token that ends its tasks.
-struct Running {
+struct RunningReplica {
     number: u64,
     group: Arc<RaftGroup>,
-    life: CancellationToken,
+    shutdown: CancellationToken,
 }
 
-impl Running {
+impl RunningReplica {
     async fn open(network: &Network, number: u64, store: Arc<dyn Store>) -> Self {
-        let life = CancellationToken::new();
+        let shutdown = CancellationToken::new();
         let timing = Timing::LOCAL;
-        let peers: Arc<dyn Peers> = Arc::new(network.links(node(number), life.clone()));
+        let peers: Arc<dyn Peers> = Arc::new(network.links(node(number), shutdown.clone()));
         let group = RaftGroup::open(GroupConfig {
             shard: SHARD,
             replica: ReplicaId(number),
@@ -225,48 +230,52 @@ impl Running {
             peers: Arc::clone(&peers),
             timing,
             log_cache_bytes_max: 1 << 20,
-            pace: Arc::default(),
+            snapshot_limits: Arc::default(),
             effects: Arc::new(|_| ()),
         });
         let group = Arc::new(group.await.expect("the store is whole"));
-        network.serve(node(number), Arc::new(RaftOnly(Arc::clone(&group))));
-        let (ticking, ends) = (Arc::clone(&group), life.clone());
+        network.serve(node(number), Arc::new(RaftOnlyService(Arc::clone(&group))));
+        let (heartbeat_group, stopped) = (Arc::clone(&group), shutdown.clone());
         tokio::spawn(async move {
-            let ticks = async {
+            let heartbeats = async {
                 loop {
                     tokio::time::sleep(timing.heartbeat).await;
-                    heartbeat::send([Arc::clone(&ticking)], &peers).await;
+                    heartbeat::send([Arc::clone(&heartbeat_group)], &peers).await;
                 }
             };
-            ends.run_until_cancelled(ticks).await
+            stopped.run_until_cancelled(heartbeats).await
         });
         Self {
             number,
             group,
-            life,
+            shutdown,
         }
     }
 
     async fn stop(self, network: &Network) {
         network.crash(node(self.number));
-        self.life.cancel();
+        self.shutdown.cancel();
         self.group.shutdown().await;
     }
 
     /// Purges the log as far as possible.
     async fn purge(&self) {
-        let keep = Keep {
-            age: Duration::ZERO,
-            bytes: 0,
+        let retention = LogRetention {
+            age_max: Duration::ZERO,
+            bytes_max: 0,
         };
-        let upto = self.group.collect(keep).await.expect("the store is whole");
-        assert!(upto.is_some(), "there is something to purge");
+        let up_to = self
+            .group
+            .enforce_retention(retention)
+            .await
+            .expect("the store is whole");
+        assert!(up_to.is_some(), "there is something to purge");
         let mut state = self.group.state();
-        let purged = state.wait_for(|state| state.purged >= upto).await;
+        let purged = state.wait_for(|state| state.purged >= up_to).await;
         purged.expect("the group lives");
     }
 
-    async fn applies(&self, index: Option<u64>) {
+    async fn wait_until_applied(&self, index: Option<u64>) {
         let mut state = self.group.state();
         let applied = state.wait_for(|state| state.last_applied >= index);
         let applied = tokio::time::timeout(Duration::from_secs(60), applied).await;
@@ -284,9 +293,9 @@ impl Running {
 }
 
 /// Answers Raft requests and nothing else.
-struct RaftOnly(Arc<RaftGroup>);
+struct RaftOnlyService(Arc<RaftGroup>);
 
-impl Service for RaftOnly {
+impl Service for RaftOnlyService {
     fn call(&self, _: NodeId, request: Request) -> BoxFuture<'static, Response> {
         let group = Arc::clone(&self.0);
         async move {
@@ -296,7 +305,7 @@ impl Service for RaftOnly {
                     Err(failure) => Some(response::Response::Failure(failure)),
                 },
                 Some(request::Request::Heartbeats(heartbeats)) => Some(
-                    response::Response::Heartbeats(heartbeat::hear([group], &heartbeats)),
+                    response::Response::Heartbeats(heartbeat::handle([group], &heartbeats)),
                 ),
                 _ => None,
             };
@@ -323,7 +332,7 @@ impl Service for RaftOnly {
 }
 
 /// Opens the store, once its previous owner has released it.
-async fn rocks(dir: &Path) -> Arc<dyn Store> {
+async fn open_rocks(dir: &Path) -> Arc<dyn Store> {
     for _ in 0..1_000 {
         match RocksStore::open(dir, &Options::default()) {
             Ok(store) => return Arc::new(store),
@@ -335,23 +344,25 @@ async fn rocks(dir: &Path) -> Arc<dyn Store> {
 }
 
 /// Proposes commands in batches of random size, each exactly once: nothing fails in this test.
-async fn propose(among: &[&Running], log: &[(u64, Kind)], chance: &mut StdRng) {
+async fn propose(replicas: &[&RunningReplica], log: &[(u64, Kind)], rng: &mut StdRng) {
     let mut rest = log;
     while let Some(batch) =
-        command_generator::next_batch(&mut rest, chance.random_range(1..=BATCH_MAX))
+        command_generator::next_batch(&mut rest, rng.random_range(1..=BATCH_MAX))
     {
-        let group = &leader(among).await.group;
+        let group = &wait_for_leader(replicas).await.group;
         let proposed = group.propose(batch.encode_to_vec().into()).await;
         let outcomes = proposed.expect("nothing fails here");
         assert_eq!(outcomes.len(), batch.commands.len());
     }
 }
 
-async fn leader<'a>(among: &[&'a Running]) -> &'a Running {
+async fn wait_for_leader<'a>(replicas: &[&'a RunningReplica]) -> &'a RunningReplica {
     for _ in 0..100_000 {
-        for running in among {
-            if running.group.state().now().serves() && running.group.confirm_read().await.is_ok() {
-                return running;
+        for replica in replicas {
+            if replica.group.state().current().is_serving()
+                && replica.group.confirm_read().await.is_ok()
+            {
+                return replica;
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -370,8 +381,8 @@ fn members() -> BTreeMap<ReplicaId, NodeId> {
 }
 
 /// A log of commands of every kind.
-fn log(seed: u64) -> Vec<(u64, Kind)> {
+fn generate_log(seed: u64) -> Vec<(u64, Kind)> {
     let mut bytes = vec![0; COMMANDS * 100];
     StdRng::seed_from_u64(seed).fill(&mut bytes[..]);
-    command_generator::log(&bytes, COMMANDS)
+    command_generator::generate_log(&bytes, COMMANDS)
 }

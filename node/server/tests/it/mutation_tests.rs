@@ -3,33 +3,33 @@
 
 use std::time::Instant;
 
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 
-use crate::simulation::run::{Plan, Slant, Told};
+use crate::simulation::run::{FaultBias, Plan, RunResult};
 use crate::simulation::{plan, subprocess};
 
 /// Seeds that are tried for a break.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=300;
 /// Clients of a broken cluster wait in vain, so they give up earlier; seconds of virtual time.
-const LIMIT_S: u64 = 100;
+const CLIENT_TIMEOUT_S: u64 = 100;
 
 /// The violation that a break must raise.
-fn must_raise(which: Break) -> &'static str {
-    match which {
-        Break::NoSync => "Lost",
-        Break::VoteNotSaved => "PlaceReused",
-        Break::CommitAlone => "Lost",
-        Break::StaleReads => "CameBack",
-        Break::SnapshotUnchecked => "Diverged",
-        Break::RowUnchecked => "BodyChanged",
-        Break::IdReused => "PlaceReused",
-        Break::DeletedEarly => "RemovedEarly",
-        Break::NoDedup => "Duplicated",
-        Break::NoOrder => "OutOfOrder",
-        Break::CursorUnchecked => "Lost",
-        Break::OutboxTrimmed => "TickMissing",
-        Break::RowsRepeated => "Mistreated",
-        Break::AnyClock => "TickWithoutCause",
+fn expected_violation(failpoint: Failpoint) -> &'static str {
+    match failpoint {
+        Failpoint::NoSync => "Lost",
+        Failpoint::VoteNotSaved => "SeqReused",
+        Failpoint::CommitAlone => "Lost",
+        Failpoint::StaleReads => "Redelivered",
+        Failpoint::SnapshotUnchecked => "Diverged",
+        Failpoint::RowUnchecked => "BodyChanged",
+        Failpoint::IdReused => "SeqReused",
+        Failpoint::DeletedEarly => "RemovedEarly",
+        Failpoint::NoDedup => "Duplicated",
+        Failpoint::NoOrder => "OutOfOrder",
+        Failpoint::CursorUnchecked => "Lost",
+        Failpoint::OutboxTrimmed => "ReceiptMissing",
+        Failpoint::RowsRepeated => "Mistreated",
+        Failpoint::AnyClock => "ReceiptWithoutCause",
     }
 }
 
@@ -38,92 +38,98 @@ fn must_raise(which: Break) -> &'static str {
 #[test]
 #[cfg_attr(
     not(feature = "failpoints"),
-    ignore = "only a build with --features roost/sabotage can break a promise"
+    ignore = "only a build with --features failpoints can break a promise"
 )]
-fn every_break_is_noticed() {
-    let mut unnoticed = Vec::new();
-    for &which in chosen().iter() {
-        let (name, kind, began) = (which.name(), must_raise(which), Instant::now());
-        let mut plans: Vec<Plan> = SEEDS.map(|seed| made_for(which, seed)).collect();
-        plans.sort_by_key(|plan| plan.seed < shown_by(which));
-        let (mut runs, mut others, mut raised) = (0, Vec::new(), None);
-        subprocess::run_all(&plans, Some(name), |told| {
+fn every_failpoint_is_detected() {
+    let mut undetected = Vec::new();
+    for &failpoint in selected_failpoints().iter() {
+        let (name, kind, started) = (
+            failpoint.name(),
+            expected_violation(failpoint),
+            Instant::now(),
+        );
+        let mut plans: Vec<Plan> = SEEDS.map(|seed| plan_for(failpoint, seed)).collect();
+        plans.sort_by_key(|plan| plan.seed < first_seed_to_try(failpoint));
+        let (mut runs, mut other_violations, mut detected) = (0, Vec::new(), None);
+        subprocess::run_all(&plans, Some(name), |result| {
             runs += 1;
-            match told {
-                Ok(told) => {
-                    others.extend(told.found.iter().map(|found| found.kind.clone()));
-                    raised = raised.take().or_else(|| evidence(&told, kind));
+            match result {
+                Ok(result) => {
+                    other_violations.extend(result.found.iter().map(|found| found.kind.clone()));
+                    detected = detected.take().or_else(|| first_violation(&result, kind));
                 }
-                Err(error) => others.push(error),
+                Err(error) => other_violations.push(error),
             }
-            raised.is_none()
+            detected.is_none()
         });
-        others.sort();
-        others.dedup();
-        let took = began.elapsed().as_secs_f64();
-        match raised {
-            Some((seed, what)) => {
+        other_violations.sort();
+        other_violations.dedup();
+        let elapsed_s = started.elapsed().as_secs_f64();
+        match detected {
+            Some((seed, description)) => {
                 println!(
-                    "{name}: {kind} under seed {seed}, {runs} runs, {took:.1} s ({})",
-                    others.join(", ")
+                    "{name}: {kind} under seed {seed}, {runs} runs, {elapsed_s:.1} s ({})",
+                    other_violations.join(", ")
                 );
-                println!("    {what}");
-                let sound = subprocess::run_one(made_for(which, seed), None).expect("it runs");
+                println!("    {description}");
+                let baseline =
+                    subprocess::run_one(plan_for(failpoint, seed), None).expect("it runs");
                 assert!(
-                    sound.found.is_empty(),
+                    baseline.found.is_empty(),
                     "{name}: without the break seed {seed} finds {:?}",
-                    sound.found
+                    baseline.found
                 );
             }
             None => {
                 println!(
-                    "{name}: no {kind} in {runs} runs, {took:.1} s ({})",
-                    others.join(", ")
+                    "{name}: no {kind} in {runs} runs, {elapsed_s:.1} s ({})",
+                    other_violations.join(", ")
                 );
-                unnoticed.push(name);
+                undetected.push(name);
             }
         }
     }
-    assert!(unnoticed.is_empty(), "not noticed: {unnoticed:?}");
+    assert!(undetected.is_empty(), "not noticed: {undetected:?}");
 }
 
-/// All breaks, or the one that `ROOST_TEETH` names.
-fn chosen() -> Vec<Break> {
-    let name = std::env::var("ROOST_TEETH").ok();
-    let wanted = |which: &&Break| name.as_deref().is_none_or(|name| which.name() == name);
-    let chosen: Vec<Break> = Break::ALL.iter().filter(wanted).copied().collect();
-    assert!(!chosen.is_empty(), "there is no break {name:?}");
-    chosen
+/// All breaks, or the one that `ROOST_FAILPOINTS` names.
+fn selected_failpoints() -> Vec<Failpoint> {
+    let name = std::env::var("ROOST_FAILPOINTS").ok();
+    let is_selected =
+        |failpoint: &&Failpoint| name.as_deref().is_none_or(|name| failpoint.name() == name);
+    let selected: Vec<Failpoint> = Failpoint::ALL.iter().filter(is_selected).copied().collect();
+    assert!(!selected.is_empty(), "there is no break {name:?}");
+    selected
 }
 
 /// A seed that has shown a break that few seeds show. It and later seeds are tried first, to save time. Any change to
 /// the code may change what a seed shows.
-fn shown_by(which: Break) -> u64 {
-    match which {
-        Break::AnyClock => 55,
+fn first_seed_to_try(failpoint: Failpoint) -> u64 {
+    match failpoint {
+        Failpoint::AnyClock => 55,
         _ => *SEEDS.start(),
     }
 }
 
 /// The usual plan of a seed. Some promises matter only when several faults happen in a certain order, so these get a
 /// slant.
-fn made_for(which: Break, seed: u64) -> Plan {
-    let slant = match which {
-        Break::StaleReads => Slant::Lonely,
-        Break::VoteNotSaved => Slant::Torn,
-        Break::IdReused => Slant::Emptied,
-        _ => Slant::None,
+fn plan_for(failpoint: Failpoint, seed: u64) -> Plan {
+    let slant = match failpoint {
+        Failpoint::StaleReads => FaultBias::Lonely,
+        Failpoint::VoteNotSaved => FaultBias::Torn,
+        Failpoint::IdReused => FaultBias::Emptied,
+        _ => FaultBias::None,
     };
     Plan {
-        limit_s: LIMIT_S,
+        limit_s: CLIENT_TIMEOUT_S,
         slant,
         ..plan(seed)
     }
 }
 
 /// The seed and the first violation of this kind.
-fn evidence(told: &Told, kind: &str) -> Option<(u64, String)> {
-    let mut found = told.found.iter();
+fn first_violation(result: &RunResult, kind: &str) -> Option<(u64, String)> {
+    let mut found = result.found.iter();
     let found = found.find(|found| found.kind == kind)?;
-    Some((told.seed, found.what.clone()))
+    Some((result.seed, found.what.clone()))
 }

@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-const OPENS: [&str; 2] = ["unbounded_channel(", "unbounded()"];
+const CONSTRUCTORS: [&str; 2] = ["unbounded_channel(", "unbounded()"];
 
 /// Goal: every unbounded channel of the node and the client has a stated bound. Method: search the sources. The comment right
 /// above a channel has to say what it is "bounded by".
 #[test]
-fn an_unbounded_channel_says_what_bounds_it() {
+fn unbounded_channels_document_their_limit() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut found = 0;
     let mut missing = Vec::new();
@@ -19,9 +19,9 @@ fn an_unbounded_channel_says_what_bounds_it() {
         .chain([root.join("client")])
     {
         visit(&package.join("src"), &mut |path, text| {
-            let (all, without) = look(text);
-            found += all;
-            let lines = without.into_iter();
+            let (count, undocumented) = scan_source(text);
+            found += count;
+            let lines = undocumented.into_iter();
             missing.extend(lines.map(|line| format!("{}:{line}", path.display())));
         });
     }
@@ -31,42 +31,55 @@ fn an_unbounded_channel_says_what_bounds_it() {
 
 /// Goal: the check can fail.
 #[test]
-fn one_without_a_word_is_found() {
-    let open = format!("let (a, b) = mpsc::{});", OPENS[0]);
-    assert_eq!(look(&open), (1, vec![1]));
-    assert_eq!(look(&format!("// Why not.\n{open}")), (1, vec![2]));
-    let argued = format!("// Bounded by the window,\n// as said there.\n{open}");
-    assert_eq!(look(&argued), (1, vec![]));
+fn detects_undocumented_channel() {
+    let constructor = format!("let (a, b) = mpsc::{});", CONSTRUCTORS[0]);
+    assert_eq!(scan_source(&constructor), (1, vec![1]));
     assert_eq!(
-        look(&format!("#[cfg(test)]\nmod tests {{\n{open}")),
+        scan_source(&format!("// Why not.\n{constructor}")),
+        (1, vec![2])
+    );
+    let documented = format!("// Bounded by the window,\n// as said there.\n{constructor}");
+    assert_eq!(scan_source(&documented), (1, vec![]));
+    assert_eq!(
+        scan_source(&format!("#[cfg(test)]\nmod tests {{\n{constructor}")),
         (0, vec![])
     );
 }
 
 /// How many channels a source opens, and the lines of those without such a comment.
-fn look(text: &str) -> (usize, Vec<usize>) {
+fn scan_source(text: &str) -> (usize, Vec<usize>) {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let tests = lines.iter().position(|line| *line == "#[cfg(test)]");
     // A module of tests stands at the end. A declaration of a test module in another file may stand anywhere.
     let code = match tests {
-        Some(at) if lines.get(at + 1).is_some_and(|next| next.ends_with('{')) => &lines[..at],
+        Some(index) if lines.get(index + 1).is_some_and(|next| next.ends_with('{')) => {
+            &lines[..index]
+        }
         _ => &lines[..],
     };
-    let opened = code
+    let channels = code
         .iter()
         .enumerate()
-        .filter(|(_, line)| !line.starts_with("//") && OPENS.iter().any(|open| line.contains(open)))
-        .map(|(at, _)| at);
-    let opened: Vec<usize> = opened.collect();
-    let silent = opened.iter().filter(|at| {
-        let above = code[..**at].iter().rev();
+        .filter(|(_, line)| {
+            !line.starts_with("//")
+                && CONSTRUCTORS
+                    .iter()
+                    .any(|constructor| line.contains(constructor))
+        })
+        .map(|(index, _)| index);
+    let channels: Vec<usize> = channels.collect();
+    let undocumented = channels.iter().filter(|index| {
+        let above = code[..**index].iter().rev();
         let mut comment = above.take_while(|line| line.starts_with("//"));
         !comment.any(|line| line.to_lowercase().contains("bounded by"))
     });
-    (opened.len(), silent.map(|at| at + 1).collect())
+    (
+        channels.len(),
+        undocumented.map(|index| index + 1).collect(),
+    )
 }
 
-fn visit(directory: &Path, look: &mut impl FnMut(&Path, &str)) {
+fn visit(directory: &Path, callback: &mut impl FnMut(&Path, &str)) {
     for entry in fs::read_dir(directory).expect("the sources are there") {
         let path = entry.expect("readable").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -75,9 +88,9 @@ fn visit(directory: &Path, look: &mut impl FnMut(&Path, &str)) {
             continue;
         }
         if path.is_dir() {
-            visit(&path, look);
+            visit(&path, callback);
         } else if name.ends_with(".rs") {
-            look(&path, &fs::read_to_string(&path).expect("readable"));
+            callback(&path, &fs::read_to_string(&path).expect("readable"));
         }
     }
 }

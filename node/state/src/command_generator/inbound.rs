@@ -8,28 +8,28 @@ use roost_proto::v1::{
     self, Envelope, GroupNotice, Notice, Receipt, Status, UndeliveredNotice, notice,
 };
 
-use super::{Author, CONTENTS, DAY_MS};
+use super::{CONTENTS, DAY_MS, Generator};
 
-impl Author<'_> {
+impl Generator<'_> {
     pub(super) fn inbound(&mut self) -> Inbound {
         let items = 0..=self.byte() % 3;
         Inbound {
-            source: self.of(&[ShardId(3), ShardId(3).copies()]).0,
+            source: self.choose(&[ShardId(3), ShardId(3).copy_outbox()]).0,
             items: items.map(|_| self.inbound_item()).collect(),
         }
     }
 
     pub(super) fn inbound_item(&mut self) -> InboundItem {
         self.inbound += 1;
-        let to = self.person();
-        let (content, to) = match self.of(&CONTENTS) {
+        let to = self.individual();
+        let (content, to) = match self.choose(&CONTENTS) {
             Content::Receipt(_) => (Content::Receipt(self.receipt()), to),
-            Content::Copy(_) => (Content::Copy(self.copy(&to)), to),
+            Content::Copy(_) => (Content::Copy(self.message_copy(&to)), to),
             Content::Subscription(_) => (Content::Subscription(self.subscription()), to),
             Content::GroupMessage(_) => (Content::GroupMessage(self.group_message()), to),
             Content::GroupReceipt(_) => (Content::GroupReceipt(self.group_receipt()), self.group()),
             Content::GroupResponse(_) => {
-                (Content::GroupResponse(self.group_answer()), self.group())
+                (Content::GroupResponse(self.group_response()), self.group())
             }
             Content::Undelivered(_) => (Content::Undelivered(self.undelivered()), to),
             Content::ContactCheck(_) => (Content::ContactCheck(self.contact_check()), to),
@@ -51,24 +51,24 @@ impl Author<'_> {
             revision: 0,
             peer: self.user(),
             status: self
-                .of(&[Status::Delivered, Status::Read, Status::Expired])
+                .choose(&[Status::Delivered, Status::Read, Status::Expired])
                 .into(),
             incarnation: self.mostly(1),
             up_to_seq: if is_exact {
                 0
             } else {
-                self.below(self.messages + 8)
+                self.below(self.message_count + 8)
             },
             ranges: if is_exact {
                 vec![self.range()]
             } else {
                 Vec::new()
             },
-            lost: self.rare(|it| vec![it.range()]),
+            lost: self.rarely_with(|it| vec![it.range()]),
         }
     }
 
-    pub(super) fn copy(&mut self, from: &str) -> MessageCopy {
+    pub(super) fn message_copy(&mut self, from: &str) -> MessageCopy {
         let to = self.user();
         MessageCopy {
             envelope: Some(self.envelope(from, &to, "")),
@@ -78,14 +78,14 @@ impl Author<'_> {
 
     pub(super) fn subscription(&mut self) -> SubscriptionChange {
         SubscriptionChange {
-            from: self.person(),
+            from: self.individual(),
             action: i32::from(self.byte() % 5),
         }
     }
 
     pub(super) fn contact_check(&mut self) -> v1::Contact {
         v1::Contact {
-            user: self.person(),
+            user: self.individual(),
             is_subscribed: self.flag(),
             is_subscriber: self.flag(),
             is_pending_out: self.flag(),
@@ -96,7 +96,7 @@ impl Author<'_> {
 
     /// A message, or the notice of a change, without which no person belongs to a group.
     pub(super) fn group_message(&mut self) -> GroupMessage {
-        let (from, group, to) = (self.person(), self.group(), vec![self.member()]);
+        let (from, group, to) = (self.individual(), self.group(), vec![self.member()]);
         let mut envelope = self.envelope(&from, "", &group);
         if self.flag() {
             let mut users = vec![to[0].user.clone()];
@@ -125,10 +125,10 @@ impl Author<'_> {
         }
     }
 
-    pub(super) fn group_answer(&mut self) -> GroupResponse {
+    pub(super) fn group_response(&mut self) -> GroupResponse {
         GroupResponse {
             incarnation: 1,
-            message_ref: self.below(self.messages + 8),
+            message_ref: self.below(self.message_count + 8),
             joined: vec![self.member()],
             absent: vec![self.member()],
         }
@@ -140,7 +140,7 @@ impl Author<'_> {
             member: self.member().number,
             delivered: vec![self.range()],
             read: self.flag().then(|| self.range()),
-            dropped: self.rare(|it| vec![it.range()]),
+            dropped: self.rarely_with(|it| vec![it.range()]),
         }
     }
 
@@ -148,7 +148,7 @@ impl Author<'_> {
         UndeliveredNotice {
             group: self.group(),
             id: self.name(),
-            members: self.people(),
+            members: self.individuals(),
         }
     }
 

@@ -4,9 +4,9 @@ use roost_base::auth::AdminToken;
 use roost_base::types::NodeId;
 use roost_proto::storage::*;
 
-use super::Author;
+use super::Generator;
 
-impl Author<'_> {
+impl Generator<'_> {
     pub(super) fn node(&mut self) -> NodeRecord {
         let number = self.byte() % 4;
         NodeRecord {
@@ -28,7 +28,7 @@ impl Author<'_> {
         u64::from(self.byte() % 6)
     }
 
-    pub(super) fn set_standing(&mut self) -> SetNodeState {
+    pub(super) fn set_node_state(&mut self) -> SetNodeState {
         SetNodeState {
             node: self.node().id,
             state: i32::from(self.byte() % 6),
@@ -77,9 +77,9 @@ impl Author<'_> {
         }
     }
 
-    pub(super) fn change_admin_token(&mut self) -> RotateAdminToken {
+    pub(super) fn rotate_admin_token(&mut self) -> RotateAdminToken {
         RotateAdminToken {
-            old_hash: self.rare_hash(),
+            old_hash: self.optional_hash(),
             token: AdminToken::from_random([self.byte(); 32]).reveal(),
         }
     }

@@ -41,7 +41,7 @@ pub const USERS: [&str; 6] = [
 ];
 
 const PHONE: &str = "+4915100000001";
-const PEOPLE: usize = 4;
+const USER_COUNT: usize = 4;
 const NAMES: [&str; 3] = ["phone", "laptop", "tablet"];
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -51,7 +51,7 @@ const HOME: Home = Home {
     replica: ReplicaId(1),
     generation: 1,
 };
-const LARGE: [u64; 6] = [DAY_MS, NOON_MS, 1 << 32, 1 << 63, u64::MAX - 1, u64::MAX];
+const LARGE_VALUES: [u64; 6] = [DAY_MS, NOON_MS, 1 << 32, 1 << 63, u64::MAX - 1, u64::MAX];
 
 /// So low that some commands reach each of them.
 const LIMITS: Limits = Limits {
@@ -99,27 +99,30 @@ pub fn kinds() -> Vec<Kind> {
 /// Makes commands of bytes, each with the time at which it is proposed. The log ends with the bytes, or with this number of commands.
 /// It begins with accounts, a group and a cluster.
 #[must_use]
-pub fn log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
-    let mut author = Author {
+pub fn generate_log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
+    let mut generator = Generator {
         bytes: bytes.iter(),
         now_ms: NOON_MS,
         state: MemoryStore::new(),
         row: User::default(),
         positions: BTreeMap::new(),
-        messages: 0,
+        message_count: 0,
         inbound: 0,
-        requests: Vec::new(),
+        pin_requests: Vec::new(),
     };
-    let mut log: Vec<_> = first().into_iter().map(|kind| (NOON_MS, kind)).collect();
-    log.iter().for_each(|first| author.apply(first));
-    while log.len() < commands_max && !author.bytes.as_slice().is_empty() {
+    let mut log: Vec<_> = initial_commands()
+        .into_iter()
+        .map(|kind| (NOON_MS, kind))
+        .collect();
+    log.iter().for_each(|initial| generator.apply(initial));
+    while log.len() < commands_max && !generator.bytes.as_slice().is_empty() {
         // Many commands have the same time, so that there are batches to cut.
-        if author.byte() < 8 {
-            author.now_ms += u64::from(author.byte()) * HOUR_MS / 8;
+        if generator.byte() < 8 {
+            generator.now_ms += u64::from(generator.byte()) * HOUR_MS / 8;
         }
-        let command = author.command();
-        let next = (author.now_ms, command);
-        author.apply(&next);
+        let command = generator.command();
+        let next = (generator.now_ms, command);
+        generator.apply(&next);
         log.push(next);
     }
     log
@@ -129,10 +132,13 @@ pub fn log(bytes: &[u8], commands_max: usize) -> Vec<(u64, Kind)> {
 pub fn next_batch(log: &mut &[(u64, Kind)], size: usize) -> Option<Batch> {
     let rest = *log;
     let time_ms = rest.first()?.0;
-    let same = rest.iter().take_while(|(at, _)| *at == time_ms).count();
-    let (now, later) = rest.split_at(same.min(size));
-    *log = later;
-    let commands = now.iter().map(|(_, kind)| Command {
+    let same_time_count = rest
+        .iter()
+        .take_while(|(command_ms, _)| *command_ms == time_ms)
+        .count();
+    let (batch, remaining) = rest.split_at(same_time_count.min(size));
+    *log = remaining;
+    let commands = batch.iter().map(|(_, kind)| Command {
         command: Some(kind.clone()),
     });
     Some(Batch {
@@ -151,13 +157,13 @@ fn variants<M: Message + Default, V>(variant: fn(M) -> Option<V>) -> Vec<V> {
     const VARINT: usize = 0;
     const LENGTH_DELIMITED: usize = 2;
     let keys = FIELDS.flat_map(|field| [VARINT, LENGTH_DELIMITED].map(|kind| field << 3 | kind));
-    let found = keys.filter_map(|key| {
+    let decoded = keys.filter_map(|key| {
         let mut message = Vec::new();
         prost::encode_length_delimiter(key, &mut message).ok()?;
         message.push(0);
         variant(M::decode(&message[..]).ok()?)
     });
-    found.collect()
+    decoded.collect()
 }
 
 fn weight(kind: &Kind) -> usize {
@@ -171,7 +177,7 @@ fn weight(kind: &Kind) -> usize {
 }
 
 /// Accounts for all but the last person, a group with them, and a cluster of one node.
-fn first() -> Vec<Kind> {
+fn initial_commands() -> Vec<Kind> {
     let device = |user: &&str| {
         Kind::AddDevice(AddDevice {
             user: (*user).to_owned(),
@@ -189,12 +195,12 @@ fn first() -> Vec<Kind> {
         })),
     });
     let cluster = Kind::Bootstrap(Bootstrap { plan: Some(plan()) });
-    let devices = USERS[..PEOPLE - 1].iter().map(device);
+    let devices = USERS[..USER_COUNT - 1].iter().map(device);
     devices.chain([group, cluster]).collect()
 }
 
 /// Makes commands, and remembers what makes later ones valid.
-struct Author<'a> {
+struct Generator<'a> {
     bytes: Iter<'a, u8>,
     /// When the next command is proposed.
     now_ms: u64,
@@ -205,22 +211,22 @@ struct Author<'a> {
     /// The last position by sender, device, recipient and chain.
     positions: BTreeMap<(String, u32, String, u64), u64>,
     /// Number of messages so far.
-    messages: u64,
+    message_count: u64,
     /// The last number of an outbox row from another shard.
     inbound: u64,
     /// Hash and time of the requests for PINs.
-    requests: Vec<(Bytes, u64)>,
+    pin_requests: Vec<(Bytes, u64)>,
 }
 
 /// Values.
-impl Author<'_> {
+impl Generator<'_> {
     fn apply(&mut self, command: &(u64, Kind)) {
         let batch = next_batch(&mut std::slice::from_ref(command), 1);
         let mut txn = Txn::new(&self.state, HOME);
         let applied = machine().apply(&mut txn, &batch.unwrap_or_default());
         applied.expect("the store is whole");
-        let written = self.state.write(Writes(txn.into_ops()));
-        written.expect("the store is whole");
+        let result = self.state.write(Writes(txn.into_ops()));
+        result.expect("the store is whole");
     }
 
     /// The next byte, and zeros after the end.
@@ -228,7 +234,7 @@ impl Author<'_> {
         self.bytes.next().copied().unwrap_or(0)
     }
 
-    fn of<T: Clone>(&mut self, list: &[T]) -> T {
+    fn choose<T: Clone>(&mut self, list: &[T]) -> T {
         list[usize::from(self.byte()) % list.len()].clone()
     }
 
@@ -241,7 +247,7 @@ impl Author<'_> {
     }
 
     /// This value in one of eight cases, otherwise nothing.
-    fn rare<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
+    fn rarely_with<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.rarely() {
             value(self)
         } else {
@@ -250,7 +256,7 @@ impl Author<'_> {
     }
 
     /// This value in one of four cases, otherwise nothing.
-    fn seldom<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
+    fn sometimes_with<T: Default>(&mut self, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.byte().is_multiple_of(4) {
             value(self)
         } else {
@@ -268,40 +274,40 @@ impl Author<'_> {
         match self.byte() {
             0..=239 => usual,
             small @ 240..=247 => u64::from(small % 8),
-            large => LARGE[usize::from(large) % LARGE.len()],
+            large => LARGE_VALUES[usize::from(large) % LARGE_VALUES.len()],
         }
     }
 
-    fn person(&mut self) -> String {
-        let name = self.of(&USERS[..PEOPLE]);
+    fn individual(&mut self) -> String {
+        let name = self.choose(&USERS[..USER_COUNT]);
         let row = Reader::new(&self.state, HOME).user(name);
         self.row = row.expect("the store is whole").unwrap_or_default();
         name.to_owned()
     }
 
-    fn people(&mut self) -> Vec<String> {
-        (0..self.byte() % 3).map(|_| self.person()).collect()
+    fn individuals(&mut self) -> Vec<String> {
+        (0..self.byte() % 3).map(|_| self.individual()).collect()
     }
 
     fn group(&mut self) -> String {
-        self.of(&["group.a", "group.a", "group.a", "group.b"])
+        self.choose(&["group.a", "group.a", "group.a", "group.b"])
             .to_owned()
     }
 
     fn user(&mut self) -> String {
         match self.byte() % 4 {
             0 => self.group(),
-            _ => self.person(),
+            _ => self.individual(),
         }
     }
 
     /// A member of a group, with the number that the group gives the person if nobody has left it.
     fn member(&mut self) -> Recipient {
-        let at = usize::from(self.byte()) % PEOPLE;
+        let index = usize::from(self.byte()) % USER_COUNT;
         Recipient {
-            user: USERS[at].to_owned(),
-            number: self.mostly(at as u64 + 1),
-            joined_at: self.rare(Self::cursor),
+            user: USERS[index].to_owned(),
+            number: self.mostly(index as u64 + 1),
+            joined_at: self.rarely_with(Self::cursor),
         }
     }
 
@@ -309,9 +315,9 @@ impl Author<'_> {
     fn device(&mut self) -> u32 {
         let devices: Vec<_> = self.row.devices.iter().map(|it| it.device).collect();
         if devices.is_empty() || self.rarely() {
-            self.of(&[1, 2, 3])
+            self.choose(&[1, 2, 3])
         } else {
-            self.of(&devices)
+            self.choose(&devices)
         }
     }
 
@@ -325,13 +331,13 @@ impl Author<'_> {
 
     fn device_name(&mut self) -> DeviceName {
         DeviceName {
-            user: self.person(),
+            user: self.individual(),
             device: self.device(),
         }
     }
 
     fn name(&mut self) -> String {
-        self.of(&NAMES).to_owned()
+        self.choose(&NAMES).to_owned()
     }
 
     fn hash(&mut self) -> Bytes {
@@ -339,8 +345,8 @@ impl Author<'_> {
     }
 
     /// A hash, mostly absent.
-    fn rare_hash(&mut self) -> Bytes {
-        self.seldom(Self::hash)
+    fn optional_hash(&mut self) -> Bytes {
+        self.sometimes_with(Self::hash)
     }
 
     /// An item of a topic, or rarely none, which stands for the topic itself.
@@ -358,7 +364,7 @@ impl Author<'_> {
 
     /// A place in a queue, if the messages so far were for all people alike.
     fn cursor(&mut self) -> Option<Cursor> {
-        let likely = self.below(self.messages / PEOPLE as u64 + 8);
+        let likely = self.below(self.message_count / USER_COUNT as u64 + 8);
         Some(Cursor {
             incarnation: self.mostly(1),
             seq: self.mostly(likely),
@@ -375,7 +381,7 @@ impl Author<'_> {
     }
 
     fn range(&mut self) -> v1::Range {
-        let first = 1 + self.below(self.messages + 8);
+        let first = 1 + self.below(self.message_count + 8);
         v1::Range {
             first,
             last: first + self.below(4),
@@ -384,7 +390,7 @@ impl Author<'_> {
 
     /// The next jobs of the timetable, of which some are not due yet.
     fn jobs(&mut self) -> Vec<JobId> {
-        let until_ms = self.now_ms + self.of(&[0, 0, DAY_MS, 30 * DAY_MS]);
+        let until_ms = self.now_ms + self.choose(&[0, 0, DAY_MS, 30 * DAY_MS]);
         let jobs = Reader::new(&self.state, HOME).due_jobs(until_ms, None, 32);
         let jobs = jobs.expect("the store is whole").into_iter();
         jobs.map(|(id, _)| id).collect()
@@ -392,9 +398,9 @@ impl Author<'_> {
 }
 
 /// Commands.
-impl Author<'_> {
+impl Generator<'_> {
     fn command(&mut self) -> Kind {
-        match self.of(&KINDS) {
+        match self.choose(&KINDS) {
             Kind::Send(_) => Kind::Send(self.send()),
             Kind::Ack(_) => Kind::Ack(self.ack()),
             Kind::Read(_) => Kind::Read(self.read()),
@@ -415,21 +421,21 @@ impl Author<'_> {
                 is_refund: self.rarely(),
             }),
             Kind::LookUp(_) => Kind::LookUp(LookUp {
-                user: self.person(),
+                user: self.individual(),
                 peers: {
                     let first = 1_000 * self.below(4);
-                    (first..first + self.of(&[0, 1, 1_100])).collect()
+                    (first..first + self.choose(&[0, 1, 1_100])).collect()
                 },
                 has_happened: self.flag(),
             }),
             Kind::Register(_) => Kind::Register(self.register()),
             Kind::CreateLink(_) => Kind::CreateLink(self.create_link()),
             Kind::RenameDevice(_) => Kind::RenameDevice(self.rename_device()),
-            Kind::TouchDevice(_) => Kind::TouchDevice(self.see_device()),
+            Kind::TouchDevice(_) => Kind::TouchDevice(self.touch_device()),
             Kind::SetBlocked(_) => Kind::SetBlocked(self.set_blocked()),
             Kind::SetLock(_) => Kind::SetLock(self.set_lock()),
             Kind::Suspend(_) => Kind::Suspend(Suspend {
-                user: self.person(),
+                user: self.individual(),
                 suspended: self.rarely(),
             }),
             Kind::RunJob(_) => Kind::RunJob(RunJob { jobs: self.jobs() }),
@@ -454,7 +460,7 @@ impl Author<'_> {
             Kind::JoinNode(_) => Kind::JoinNode(JoinNode {
                 node: Some(self.node()),
             }),
-            Kind::SetNodeState(_) => Kind::SetNodeState(self.set_standing()),
+            Kind::SetNodeState(_) => Kind::SetNodeState(self.set_node_state()),
             Kind::RetireNode(_) => Kind::RetireNode(RetireNode {
                 node: self.node().id,
             }),
@@ -473,7 +479,7 @@ impl Author<'_> {
             Kind::RecordBackup(_) => Kind::RecordBackup(RecordBackup {
                 backup_ms: self.now_ms,
             }),
-            Kind::RotateAdminToken(_) => Kind::RotateAdminToken(self.change_admin_token()),
+            Kind::RotateAdminToken(_) => Kind::RotateAdminToken(self.rotate_admin_token()),
         }
     }
 }

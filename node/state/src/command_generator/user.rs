@@ -8,11 +8,11 @@ use roost_proto::storage::change_media::Step;
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, GroupMember, Reference};
 
-use super::{Author, DAY_MS, HOUR_MS, MEDIA_STEPS, PHONE};
+use super::{DAY_MS, Generator, HOUR_MS, MEDIA_STEPS, PHONE};
 
-impl Author<'_> {
+impl Generator<'_> {
     pub(super) fn send(&mut self) -> Send {
-        let (from, device, to) = (self.person(), self.device(), self.user());
+        let (from, device, to) = (self.individual(), self.device(), self.user());
         let items = 0..=self.byte() % 3;
         Send {
             items: items.map(|_| self.item(&from, device, &to)).collect(),
@@ -25,27 +25,27 @@ impl Author<'_> {
     }
 
     pub(super) fn item(&mut self, from: &str, device: u32, to: &str) -> SendItem {
-        let chain = 1 + u64::from(self.rarely());
-        let key = (from.to_owned(), device, to.to_owned(), chain);
+        let producer_id = 1 + u64::from(self.rarely());
+        let key = (from.to_owned(), device, to.to_owned(), producer_id);
         let next = self.positions.get(&key).map_or(1, |last| last + 1);
         let position = self.mostly(next);
         if position == next {
             self.positions.insert(key, next);
         }
-        self.messages += 1;
-        let (now, number) = (self.now_ms, self.messages - u64::from(self.rarely()));
+        self.message_count += 1;
+        let (now, number) = (self.now_ms, self.message_count - u64::from(self.rarely()));
         SendItem {
             id: format!("m{number}"),
-            producer_id: chain,
+            producer_id,
             position,
             kind: 1 + i32::from(self.byte() % 5),
             body: self.body(),
             sent_at_ms: self.mostly(now),
-            ttl_ms: self.of(&[HOUR_MS, DAY_MS, 30 * DAY_MS]),
-            rejection: self.rare(|_| Code::TooLarge.into()),
+            ttl_ms: self.choose(&[HOUR_MS, DAY_MS, 30 * DAY_MS]),
+            rejection: self.rarely_with(|_| Code::TooLarge.into()),
             urgent: self.rarely(),
             relates_to: self.rarely().then(|| Box::new(self.reference(from))),
-            status_of: self.rare(Self::cursor),
+            status_of: self.rarely_with(Self::cursor),
             last_removal: self.rarely().then(|| self.cursor()).flatten().map(Box::new),
         }
     }
@@ -54,7 +54,7 @@ impl Author<'_> {
         Reference {
             relation: i32::from(self.byte() % 5),
             author: if self.rarely() {
-                self.person()
+                self.individual()
             } else {
                 author.to_owned()
             },
@@ -64,16 +64,16 @@ impl Author<'_> {
 
     pub(super) fn ack(&mut self) -> Ack {
         Ack {
-            user: self.person(),
+            user: self.individual(),
             device: self.device(),
             cursor: self.own_cursor(self.row.next_seq.saturating_sub(1)),
         }
     }
 
     pub(super) fn read(&mut self) -> Read {
-        let (user, device) = (self.person(), self.device());
-        let acknowledged = self.row.devices.iter().map(|it| it.cursor_seq);
-        let up_to = self.own_cursor(acknowledged.min().unwrap_or(0));
+        let (user, device) = (self.individual(), self.device());
+        let acked = self.row.devices.iter().map(|it| it.cursor_seq);
+        let up_to = self.own_cursor(acked.min().unwrap_or(0));
         Read {
             user,
             device,
@@ -86,7 +86,7 @@ impl Author<'_> {
 
     pub(super) fn receipt_ack(&mut self) -> ReceiptAck {
         ReceiptAck {
-            user: self.person(),
+            user: self.individual(),
             device: self.device(),
             revision: self.below(self.row.next_revision + 1),
         }
@@ -94,19 +94,19 @@ impl Author<'_> {
 
     pub(super) fn add_device(&mut self) -> AddDevice {
         AddDevice {
-            user: self.person(),
+            user: self.individual(),
             name: self.name(),
             key_hash: vec![7; 32].into(),
-            link_hash: self.rare_hash(),
+            link_hash: self.optional_hash(),
             by_device: self.by_device(),
             has_password: self.rarely(),
-            server_key: self.rare_hash(),
+            server_key: self.optional_hash(),
         }
     }
 
     pub(super) fn remove_device(&mut self) -> RemoveDevice {
         RemoveDevice {
-            user: self.person(),
+            user: self.individual(),
             name: self.name(),
             by_device: self.by_device(),
         }
@@ -114,23 +114,23 @@ impl Author<'_> {
 
     pub(super) fn remove_account(&mut self) -> RemoveAccount {
         RemoveAccount {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
-            current_hash: self.rare_hash(),
+            current_hash: self.optional_hash(),
         }
     }
 
     pub(super) fn outbox_trim(&mut self) -> OutboxTrim {
         let destination = ShardId(0);
         OutboxTrim {
-            destination: self.of(&[destination, destination.copies()]).0,
-            number: self.below(self.messages + 8),
+            destination: self.choose(&[destination, destination.copy_outbox()]).0,
+            number: self.below(self.message_count + 8),
         }
     }
 
     pub(super) fn request_pin(&mut self) -> RequestPin {
-        let request = Bytes::from(vec![self.requests.len() as u8; 32]);
-        self.requests.push((request.clone(), self.now_ms));
+        let request = Bytes::from(vec![self.pin_requests.len() as u8; 32]);
+        self.pin_requests.push((request.clone(), self.now_ms));
         RequestPin {
             user: PHONE.to_owned(),
             request,
@@ -140,7 +140,7 @@ impl Author<'_> {
     }
 
     pub(super) fn register(&mut self) -> Register {
-        let (request, requested_ms) = self.requests.last().cloned().unwrap_or_default();
+        let (request, requested_ms) = self.pin_requests.last().cloned().unwrap_or_default();
         let secret = ClusterSecret::default();
         let pin = secret.pin(PHONE, &request, self.mostly(requested_ms));
         Register {
@@ -148,16 +148,16 @@ impl Author<'_> {
             request,
             attempt: self.below(9),
             pin_hash: secret.code_hash(PHONE, &pin).to_vec().into(),
-            lock_hash: self.rare_hash(),
+            lock_hash: self.optional_hash(),
             name: self.name(),
-            key_hash: vec![8 + self.requests.len() as u8 % 64; 32].into(),
-            server_key: self.rare_hash(),
+            key_hash: vec![8 + self.pin_requests.len() as u8 % 64; 32].into(),
+            server_key: self.optional_hash(),
         }
     }
 
     pub(super) fn create_link(&mut self) -> CreateLink {
         CreateLink {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
             code_hash: self.hash(),
         }
@@ -165,16 +165,16 @@ impl Author<'_> {
 
     pub(super) fn rename_device(&mut self) -> RenameDevice {
         RenameDevice {
-            user: self.person(),
+            user: self.individual(),
             name: self.name(),
             new_name: self.name(),
             by_device: self.by_device(),
         }
     }
 
-    pub(super) fn see_device(&mut self) -> TouchDevice {
+    pub(super) fn touch_device(&mut self) -> TouchDevice {
         TouchDevice {
-            user: self.person(),
+            user: self.individual(),
             device: self.device(),
             has_left: self.flag(),
         }
@@ -182,36 +182,36 @@ impl Author<'_> {
 
     pub(super) fn set_blocked(&mut self) -> SetBlocked {
         SetBlocked {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
-            peer: self.person(),
+            peer: self.individual(),
             blocked: self.flag(),
         }
     }
 
     pub(super) fn set_lock(&mut self) -> SetLock {
         SetLock {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
-            lock_hash: self.rare_hash(),
-            current_hash: self.rare_hash(),
+            lock_hash: self.optional_hash(),
+            current_hash: self.optional_hash(),
         }
     }
 
     pub(super) fn finish_job(&mut self) -> FinishJob {
         let (jobs, now) = (self.jobs(), self.now_ms);
         FinishJob {
-            job: (!jobs.is_empty()).then(|| self.of(&jobs)),
-            retry_at_ms: self.of(&[0, now + 1, now + DAY_MS]),
+            job: (!jobs.is_empty()).then(|| self.choose(&jobs)),
+            retry_at_ms: self.choose(&[0, now + 1, now + DAY_MS]),
             token_is_invalid: self.rarely(),
         }
     }
 
     pub(super) fn set_contact(&mut self) -> SetContact {
         SetContact {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
-            peer: self.person(),
+            peer: self.individual(),
             name: self.name(),
             groups: vec![self.name()],
             removed: self.rarely(),
@@ -220,16 +220,16 @@ impl Author<'_> {
 
     pub(super) fn subscribe(&mut self) -> Subscribe {
         Subscribe {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
-            peer: self.person(),
+            peer: self.individual(),
             action: i32::from(self.byte() % 5),
         }
     }
 
     pub(super) fn set_profile(&mut self) -> SetProfile {
         SetProfile {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
             profile: self.flag().then(|| Profile {
                 name: self.name(),
@@ -244,7 +244,7 @@ impl Author<'_> {
 
     pub(super) fn publish(&mut self) -> Publish {
         Publish {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
             topic: self.name(),
             item: self.item_name(),
@@ -259,7 +259,7 @@ impl Author<'_> {
 
     pub(super) fn retract(&mut self) -> Retract {
         Retract {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
             topic: self.name(),
             item: self.item_name(),
@@ -269,7 +269,7 @@ impl Author<'_> {
     pub(super) fn change_group(&mut self) -> ChangeGroup {
         ChangeGroup {
             group: self.group(),
-            by: self.person(),
+            by: self.individual(),
             action: Some(match self.byte() % 16 {
                 0 | 1 => change_group::Action::Create(self.group_edit()),
                 2 => change_group::Action::Invite(self.hash()),
@@ -283,11 +283,11 @@ impl Author<'_> {
     fn group_edit(&mut self) -> GroupEdit {
         GroupEdit {
             name: self.name(),
-            add: self.people(),
-            remove: self.seldom(Self::people),
-            roles: self.seldom(|it| {
+            add: self.individuals(),
+            remove: self.sometimes_with(Self::individuals),
+            roles: self.sometimes_with(|it| {
                 vec![GroupMember {
-                    user: it.person(),
+                    user: it.individual(),
                     role: i32::from(it.byte() % 4),
                     is_invited: false,
                 }]
@@ -302,7 +302,7 @@ impl Author<'_> {
 
     pub(super) fn add_app_user(&mut self) -> AddAppUser {
         AddAppUser {
-            user: self.person(),
+            user: self.individual(),
             name: self.name(),
             device: self.flag().then(|| TokenDevice {
                 name: self.name(),
@@ -327,7 +327,7 @@ impl Author<'_> {
             }),
         };
         ChangeService {
-            user: self.person(),
+            user: self.individual(),
             key_hash: vec![9; 32].into(),
             change: Some(ServiceChange {
                 change: Some(change),
@@ -337,7 +337,7 @@ impl Author<'_> {
 
     pub(super) fn set_push(&mut self) -> SetPush {
         SetPush {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.device(),
             service: i32::from(self.byte() % 5),
             token: self.name(),
@@ -346,10 +346,10 @@ impl Author<'_> {
 
     pub(super) fn change_media(&mut self) -> ChangeMedia {
         ChangeMedia {
-            user: self.person(),
+            user: self.individual(),
             by_device: self.by_device(),
             id: self.name(),
-            step: Some(match self.of(&MEDIA_STEPS) {
+            step: Some(match self.choose(&MEDIA_STEPS) {
                 Step::Begin(_) => Step::Begin(self.media()),
                 Step::Complete(_) => Step::Complete(self.hash()),
                 Step::Delete(_) => Step::Delete(true),
@@ -364,7 +364,7 @@ impl Author<'_> {
         Media {
             size: u64::from(self.byte()) * 1000,
             r#type: "image/jpeg".to_owned(),
-            digest: self.rare_hash(),
+            digest: self.optional_hash(),
             reader: if self.flag() {
                 self.user()
             } else {
@@ -372,7 +372,7 @@ impl Author<'_> {
             },
             is_complete: false,
             expires_ms: 0,
-            ttl_ms: self.of(&[HOUR_MS, DAY_MS]),
+            ttl_ms: self.choose(&[HOUR_MS, DAY_MS]),
             released: Vec::new(),
             is_in_bucket: false,
             sent_in: Bytes::new(),

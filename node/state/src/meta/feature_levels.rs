@@ -7,13 +7,13 @@ use roost_proto::v1::Code;
 use crate::shard::{done, rejected};
 
 /// How long all nodes must have understood a higher level before it becomes active by itself. Until then they can go back.
-pub const RAISE_AFTER_MS: u64 = 24 * 3_600_000;
+pub const AUTO_RAISE_DELAY_MS: u64 = 24 * 3_600_000;
 
 /// Rejects a node whose program does not understand the active level.
-pub(super) fn check(cluster: &ClusterState, node: &NodeRecord) -> Result<(), Outcome> {
+pub(super) fn check_supported(cluster: &ClusterState, node: &NodeRecord) -> Result<(), Outcome> {
     let (min, max) = (node.feature_level_min, node.feature_level);
-    let checked = versions::check_active(cluster.active_level, min, max);
-    checked.map_err(|why| rejected(Code::Forbidden, &why))
+    let result = versions::check_active_level(cluster.active_level, min, max);
+    result.map_err(|reason| rejected(Code::Forbidden, &reason))
 }
 
 /// Raises the active level, at once or after [`RAISE_AFTER_MS`]. `now_ms` is shard time.
@@ -21,19 +21,19 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
     if raise.level <= cluster.active_level {
         return done(false);
     }
-    let behind = behind(cluster, raise.level);
-    if !behind.is_empty() {
-        let (level, names) = (raise.level, behind.join(", "));
-        let why = format!(
+    let lagging = lagging_nodes(cluster, raise.level);
+    if !lagging.is_empty() {
+        let (level, names) = (raise.level, lagging.join(", "));
+        let reason = format!(
             "not all nodes understand feature level {level}: upgrade {names}, or remove a node that never returns with `roost node \
              remove --lost`"
         );
-        return rejected(Code::Forbidden, &why);
+        return rejected(Code::Forbidden, &reason);
     }
     if raise.waits && cluster.upgraded_ms == 0 {
         cluster.upgraded_ms = now_ms;
         cluster.epoch += 1;
-    } else if !raise.waits || now_ms >= cluster.upgraded_ms.saturating_add(RAISE_AFTER_MS) {
+    } else if !raise.waits || now_ms >= cluster.upgraded_ms.saturating_add(AUTO_RAISE_DELAY_MS) {
         cluster.active_level = raise.level;
         cluster.upgraded_ms = 0;
         cluster.epoch += 1;
@@ -42,20 +42,20 @@ pub(super) fn raise(cluster: &mut ClusterState, raise: &RaiseLevel, now_ms: u64)
 }
 
 /// Ends the wait for a higher level if a node has gone back, or has joined with an older program.
-pub(super) fn note_records(cluster: &mut ClusterState) {
+pub(super) fn reset_delay_if_lagging(cluster: &mut ClusterState) {
     let next = cluster.active_level.saturating_add(1);
-    if !behind(cluster, next).is_empty() {
+    if !lagging_nodes(cluster, next).is_empty() {
         cluster.upgraded_ms = 0;
     }
 }
 
 /// The names of the nodes that do not understand a level. Silent nodes count, because they may return; lost ones never do.
-fn behind(cluster: &ClusterState, level: u32) -> Vec<&str> {
+fn lagging_nodes(cluster: &ClusterState, level: u32) -> Vec<&str> {
     let members = cluster.nodes.iter();
     let live = members.filter(|member| member.state() != NodeState::Lost);
     let records = live.filter_map(|member| member.record.as_ref());
-    let behind = records.filter(|node| node.feature_level < level);
-    behind.map(|node| node.name.as_str()).collect()
+    let lagging = records.filter(|node| node.feature_level < level);
+    lagging.map(|node| node.name.as_str()).collect()
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
         let plan = crate::placement::plan(String::new(), nodes, 1, 3, bytes::Bytes::new());
         ClusterState {
             epoch: 1,
-            ..crate::placement::founded(&plan.expect("a plan"))
+            ..crate::placement::initial_state(&plan.expect("a plan"))
         }
     }
 
@@ -98,7 +98,7 @@ mod tests {
         }
     }
 
-    fn runs(number: u8, level: u32) -> Kind {
+    fn update_node(number: u8, level: u32) -> Kind {
         let node = Some(record(number, level));
         Kind::UpdateNode(UpdateNode { node })
     }
@@ -108,24 +108,24 @@ mod tests {
     }
 
     #[test]
-    fn the_level_rises_only_when_all_nodes_understand_it_and_then_none_goes_back() {
+    fn raise_requires_all_nodes_and_blocks_downgrades() {
         let mut cluster = cluster();
         assert_eq!(cluster.active_level, 1);
         let rejection = apply(&mut cluster, raise(false), NOON_MS).expect("n3 is behind");
         assert!(rejection.contains("upgrade n3,"), "{rejection}");
-        assert_eq!(apply(&mut cluster, runs(3, 2), NOON_MS), None);
+        assert_eq!(apply(&mut cluster, update_node(3, 2), NOON_MS), None);
         assert_eq!(cluster.active_level, 1);
         assert_eq!(apply(&mut cluster, raise(false), NOON_MS), None);
         assert_eq!(cluster.active_level, 2);
         // A member, and a new node.
         for number in [3, 4] {
-            let rejection = apply(&mut cluster, runs(number, 1), NOON_MS).expect("too old");
+            let rejection = apply(&mut cluster, update_node(number, 1), NOON_MS).expect("too old");
             assert!(rejection.contains("run the newer program"), "{rejection}");
         }
     }
 
     #[test]
-    fn a_lost_node_holds_nothing_up() {
+    fn lost_node_does_not_block_raise() {
         let mut cluster = cluster();
         let lost = Kind::SetNodeState(SetNodeState {
             node: node(3).to_string(),
@@ -138,18 +138,18 @@ mod tests {
     }
 
     #[test]
-    fn the_day_begins_again_when_a_node_goes_back() {
+    fn downgrade_restarts_auto_raise_delay() {
         let mut cluster = cluster();
-        let later_ms = NOON_MS + RAISE_AFTER_MS;
+        let later_ms = NOON_MS + AUTO_RAISE_DELAY_MS;
         for (kind, now_ms, level) in [
-            (runs(3, 2), NOON_MS, 1),
+            (update_node(3, 2), NOON_MS, 1),
             (raise(true), NOON_MS, 1),
             (raise(true), later_ms - 1, 1),
-            (runs(1, 1), later_ms - 1, 1),
-            (runs(1, 2), later_ms - 1, 1),
+            (update_node(1, 1), later_ms - 1, 1),
+            (update_node(1, 2), later_ms - 1, 1),
             (raise(true), later_ms, 1),
-            (raise(true), later_ms + RAISE_AFTER_MS - 1, 1),
-            (raise(true), later_ms + RAISE_AFTER_MS, 2),
+            (raise(true), later_ms + AUTO_RAISE_DELAY_MS - 1, 1),
+            (raise(true), later_ms + AUTO_RAISE_DELAY_MS, 2),
         ] {
             assert_eq!(apply(&mut cluster, kind, now_ms), None);
             assert_eq!(cluster.active_level, level, "at {now_ms}");

@@ -11,7 +11,7 @@ mod queries;
 #[cfg(test)]
 mod tests;
 
-pub use feature_levels::RAISE_AFTER_MS;
+pub use feature_levels::AUTO_RAISE_DELAY_MS;
 use roost_base::auth::AdminToken;
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{
@@ -20,7 +20,9 @@ use roost_proto::storage::{
 use roost_proto::v1::Code;
 
 use crate::placement;
-use crate::shard::{AHEAD, BatchOutcome, Effects, Leap, Machine, Txn, done, level_after, rejected};
+use crate::shard::{
+    BatchOutcome, Effects, LEAP_DISTANCE_MIN, Leap, Machine, Txn, done, level_after, rejected,
+};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -42,10 +44,10 @@ impl Machine for MetaShard {
         let outcomes = outcomes
             .map(|command| dispatch(&mut cluster, command, applied.time_ms))
             .collect();
-        let compares =
+        let is_consistency_check =
             |command: &Command| matches!(command.command, Some(Kind::CheckConsistency(_)));
         let mut effects = Effects {
-            freezes: batch.commands.iter().any(compares),
+            checks_consistency: batch.commands.iter().any(is_consistency_check),
             ..Effects::default()
         };
         if cluster != before {
@@ -69,7 +71,7 @@ impl Machine for MetaShard {
         Ok(None)
     }
 
-    fn is_watched_everywhere(&self) -> bool {
+    fn has_effects_on_all_replicas(&self) -> bool {
         true
     }
 }
@@ -77,14 +79,14 @@ impl Machine for MetaShard {
 /// The meta shard during its recovery, with what its node has heard of a newer state. A token that was ended stays so, and the formats that
 /// user shards have begun to use stay active.
 #[derive(Debug)]
-pub struct Recovering {
+pub struct RecoveringMetaShard {
     /// `None` if it was never changed.
     pub admin_token: Option<AdminToken>,
     /// See [`versions`](roost_base::versions).
     pub active_level: u32,
 }
 
-impl Machine for Recovering {
+impl Machine for RecoveringMetaShard {
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
         MetaShard.apply(txn, batch)
     }
@@ -112,24 +114,24 @@ impl Machine for Recovering {
 /// Replicas may have moved since, and their data on the old nodes is deleted. So no node deletes a replica of a shard before the shard's
 /// leader has told where its replicas are.
 pub fn recover(cluster: &mut ClusterState) {
-    cluster.epoch += AHEAD;
-    cluster.next_replica += AHEAD;
-    for placed in &mut cluster.placement {
-        placed.is_outdated = true;
+    cluster.epoch += LEAP_DISTANCE_MIN;
+    cluster.next_replica += LEAP_DISTANCE_MIN;
+    for placement in &mut cluster.placement {
+        placement.is_outdated = true;
     }
 }
 
 /// Applies one command to the cluster's state. `now_ms` is shard time.
 pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> Outcome {
     match &command.command {
-        Some(Kind::Bootstrap(command)) => found(cluster, command),
+        Some(Kind::Bootstrap(command)) => bootstrap(cluster, command),
         // Otherwise a node that joins early would take the plan's place.
         _ if cluster.epoch == 0 => {
             rejected(Code::Unavailable, "the cluster's plan is not recorded yet")
         }
         Some(Kind::JoinNode(command)) => nodes::join(cluster, command),
         Some(Kind::UpdateNode(command)) => nodes::update(cluster, command),
-        Some(Kind::SetNodeState(command)) => nodes::set_standing(cluster, command),
+        Some(Kind::SetNodeState(command)) => nodes::set_state(cluster, command),
         Some(Kind::RetireNode(command)) => nodes::retire(cluster, command),
         Some(Kind::StartMove(command)) => moves::start(cluster, command),
         Some(Kind::CancelMove(command)) => moves::cancel(cluster, command),
@@ -138,14 +140,14 @@ pub fn dispatch(cluster: &mut ClusterState, command: &Command, now_ms: u64) -> O
         Some(Kind::RecoverShard(command)) => moves::recover(cluster, command, now_ms),
         Some(Kind::PauseMoves(command)) => moves::pause(cluster, command),
         Some(Kind::RaiseLevel(command)) => feature_levels::raise(cluster, command, now_ms),
-        Some(Kind::RecordBackup(command)) => note_backup(cluster, command.backup_ms),
-        Some(Kind::RotateAdminToken(command)) => change_admin_token(cluster, command),
+        Some(Kind::RecordBackup(command)) => record_backup(cluster, command.backup_ms),
+        Some(Kind::RotateAdminToken(command)) => rotate_admin_token(cluster, command),
         Some(Kind::CheckConsistency(_)) => done(false),
         _ => rejected(Code::Internal, "a command for a user shard"),
     }
 }
 
-fn note_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
+fn record_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
     if cluster.backup_ms != backup_ms {
         cluster.backup_ms = backup_ms;
         cluster.epoch += 1;
@@ -154,7 +156,7 @@ fn note_backup(cluster: &mut ClusterState, backup_ms: u64) -> Outcome {
 }
 
 /// If another command came first, the old token has ended, too.
-fn change_admin_token(cluster: &mut ClusterState, change: &RotateAdminToken) -> Outcome {
+fn rotate_admin_token(cluster: &mut ClusterState, change: &RotateAdminToken) -> Outcome {
     let Ok(token) = AdminToken::parse(&change.token) else {
         return rejected(Code::Invalid, "the command has no valid token");
     };
@@ -171,14 +173,14 @@ fn set_admin_token(cluster: &mut ClusterState, token: &AdminToken) {
 }
 
 /// Stores the first plan. A later plan changes nothing, and is rejected if it is for another cluster.
-fn found(cluster: &mut ClusterState, found: &Bootstrap) -> Outcome {
-    let Some(plan) = &found.plan else {
+fn bootstrap(cluster: &mut ClusterState, command: &Bootstrap) -> Outcome {
+    let Some(plan) = &command.plan else {
         return rejected(Code::Invalid, "the command has no plan");
     };
     if cluster.epoch == 0 {
         *cluster = ClusterState {
             epoch: 1,
-            ..placement::founded(plan)
+            ..placement::initial_state(plan)
         };
     }
     // Nodes and placement may have changed since, so only the cluster ids are compared.

@@ -8,11 +8,11 @@ use roost_proto::storage::{
 use roost_proto::v1::Code;
 
 use super::feature_levels;
-use super::queries::{is_lost, left_without_majority, member};
+use super::queries::{is_lost, member_mut, shard_losing_majority};
 use crate::shard::{done, rejected};
 
 /// What every command hears that would use a lost disk again.
-const LOST: &str = "this node's disk counts as lost, and is never used again";
+const DISK_LOST: &str = "this node's disk counts as lost, and is never used again";
 
 /// Adds a node. A node that has joined before only updates its record.
 pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
@@ -29,28 +29,28 @@ pub(super) fn join(cluster: &mut ClusterState, join: &JoinNode) -> Outcome {
         );
     }
     if is_lost(cluster, &node.id) {
-        return rejected(Code::Forbidden, LOST);
+        return rejected(Code::Forbidden, DISK_LOST);
     }
-    if let Some(taken) = taken(cluster, node) {
-        return rejected(Code::AlreadyExists, taken);
+    if let Some(conflict) = find_conflict(cluster, node) {
+        return rejected(Code::AlreadyExists, conflict);
     }
-    if member(cluster, &node.id).is_some() {
+    if member_mut(cluster, &node.id).is_some() {
         return put_record(cluster, node);
     }
-    if let Err(rejected) = feature_levels::check(cluster, node) {
-        return rejected;
+    if let Err(rejection) = feature_levels::check_supported(cluster, node) {
+        return rejection;
     }
     cluster.nodes.push(Member {
         record: Some(node.clone()),
         state: NodeState::Serving.into(),
     });
-    feature_levels::note_records(cluster);
+    feature_levels::reset_delay_if_lagging(cluster);
     cluster.epoch += 1;
     done(false)
 }
 
 /// What the node would share with another node that is not lost.
-fn taken(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static str> {
+fn find_conflict(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static str> {
     let members = cluster.nodes.iter();
     let live = members.filter(|other| other.state() != NodeState::Lost);
     let records = live.filter_map(|other| other.record.as_ref());
@@ -68,21 +68,21 @@ fn taken(cluster: &ClusterState, node: &NodeRecord) -> Option<&'static str> {
 /// recovered joins again.
 pub(super) fn update(cluster: &mut ClusterState, update: &UpdateNode) -> Outcome {
     match &update.node {
-        Some(node) if member(cluster, &node.id).is_some() => put_record(cluster, node),
+        Some(node) if member_mut(cluster, &node.id).is_some() => put_record(cluster, node),
         node => join(cluster, &JoinNode { node: node.clone() }),
     }
 }
 
 fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
-    if let Err(rejected) = feature_levels::check(cluster, node) {
-        return rejected;
+    if let Err(rejection) = feature_levels::check_supported(cluster, node) {
+        return rejection;
     }
-    let Some(known) = member(cluster, &node.id) else {
-        return unknown();
+    let Some(existing) = member_mut(cluster, &node.id) else {
+        return unknown_node();
     };
-    if known.record.as_ref() != Some(node) {
-        known.record = Some(node.clone());
-        feature_levels::note_records(cluster);
+    if existing.record.as_ref() != Some(node) {
+        existing.record = Some(node.clone());
+        feature_levels::reset_delay_if_lagging(cluster);
         cluster.epoch += 1;
     }
     done(false)
@@ -90,32 +90,32 @@ fn put_record(cluster: &mut ClusterState, node: &NodeRecord) -> Outcome {
 
 /// Changes what a node is used for. *Lost* is final: the node's replicas are created again from the others, so its disk may lack
 /// messages and votes. It is rejected if a shard could not do that, unless the command accepts the loss.
-pub(super) fn set_standing(cluster: &mut ClusterState, set: &SetNodeState) -> Outcome {
+pub(super) fn set_state(cluster: &mut ClusterState, set: &SetNodeState) -> Outcome {
     let state = set.state();
     if state == NodeState::Unspecified {
         return rejected(Code::Invalid, "the command has no standing");
     }
-    let Some(before) = member(cluster, &set.node).map(|known| known.state()) else {
-        return unknown();
+    let Some(before) = member_mut(cluster, &set.node).map(|existing| existing.state()) else {
+        return unknown_node();
     };
     if before == state {
         return done(false);
     }
     if before == NodeState::Lost {
-        return rejected(Code::Forbidden, LOST);
+        return rejected(Code::Forbidden, DISK_LOST);
     }
     if state == NodeState::Lost
         && !set.accepts_loss
-        && let Some(shard) = left_without_majority(cluster, &set.node)
+        && let Some(shard) = shard_losing_majority(cluster, &set.node)
     {
-        let why = format!(
+        let reason = format!(
             "without this disk, shard {shard} would have no majority of its replicas, and serve nobody. Bring back this disk or \
              the others that are missing. If they are lost for good, see `roost shard recover --help`"
         );
-        return rejected(Code::Forbidden, &why);
+        return rejected(Code::Forbidden, &reason);
     }
-    if let Some(known) = member(cluster, &set.node) {
-        known.set_state(state);
+    if let Some(existing) = member_mut(cluster, &set.node) {
+        existing.set_state(state);
         cluster.epoch += 1;
     }
     done(false)
@@ -127,16 +127,16 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
     if cluster.retired.contains(id) {
         return done(false);
     }
-    match member(cluster, id).map(|known| known.state()) {
-        None => return unknown(),
+    match member_mut(cluster, id).map(|existing| existing.state()) {
+        None => return unknown_node(),
         Some(NodeState::Leaving | NodeState::Lost) => {}
         Some(_) => return rejected(Code::Forbidden, "the node stays in the cluster"),
     }
-    let mut placed = cluster.placement.iter().flat_map(|shard| &shard.replicas);
-    if placed.any(|replica| replica.node == *id) {
+    let mut replicas = cluster.placement.iter().flat_map(|shard| &shard.replicas);
+    if replicas.any(|replica| replica.node == *id) {
         return rejected(Code::Unavailable, "the node still holds replicas");
     }
-    if cluster.moves.iter().any(|known| known.node == *id) {
+    if cluster.moves.iter().any(|existing| existing.node == *id) {
         return rejected(Code::Unavailable, "a replica still moves to the node");
     }
     cluster
@@ -147,6 +147,6 @@ pub(super) fn retire(cluster: &mut ClusterState, retire: &RetireNode) -> Outcome
     done(false)
 }
 
-fn unknown() -> Outcome {
+fn unknown_node() -> Outcome {
     rejected(Code::NotFound, "no node of this cluster has this id")
 }

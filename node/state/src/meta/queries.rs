@@ -6,7 +6,7 @@ use roost_proto::storage::{ClusterState, Member, NodeState, ReplicaPlacement};
 use crate::placement::{keeps_majority, voters};
 
 /// The node with this id.
-pub(super) fn member<'c>(cluster: &'c mut ClusterState, id: &str) -> Option<&'c mut Member> {
+pub(super) fn member_mut<'c>(cluster: &'c mut ClusterState, id: &str) -> Option<&'c mut Member> {
     cluster.nodes.iter_mut().find(|member| has_id(member, id))
 }
 
@@ -21,7 +21,11 @@ fn has_id(member: &Member, id: &str) -> bool {
 }
 
 /// Puts a new replica in the place of an old one, or adds it.
-pub(super) fn put(replicas: &mut Vec<ReplicaPlacement>, from: u64, new: ReplicaPlacement) {
+pub(super) fn replace_or_add(
+    replicas: &mut Vec<ReplicaPlacement>,
+    from: u64,
+    new: ReplicaPlacement,
+) {
     match replicas.iter_mut().find(|old| old.replica == from) {
         Some(old) => *old = new,
         None => replicas.push(new),
@@ -32,26 +36,36 @@ pub(super) fn put(replicas: &mut Vec<ReplicaPlacement>, from: u64, new: ReplicaP
 ///
 /// While a shard has a move, its voters may be those from before or from after it, so both need a majority. A replica that is
 /// replaced on its own node is damaged, and does not count.
-pub(super) fn left_without_majority(cluster: &ClusterState, node: &str) -> Option<ShardId> {
-    let loses = |replicas: &[ReplicaPlacement], damaged: u64| {
-        let is_gone = |known: &ReplicaPlacement| {
-            known.node == node || known.replica == damaged || is_lost(cluster, &known.node)
+pub(super) fn shard_losing_majority(cluster: &ClusterState, node: &str) -> Option<ShardId> {
+    let loses_majority = |replicas: &[ReplicaPlacement], corrupt: u64| {
+        let is_unavailable = |candidate: &ReplicaPlacement| {
+            candidate.node == node
+                || candidate.replica == corrupt
+                || is_lost(cluster, &candidate.node)
         };
         let mut voters = voters(replicas).iter();
-        voters.any(|known| known.node == node) && !keeps_majority(replicas, is_gone)
+        voters.any(|candidate| candidate.node == node) && !keeps_majority(replicas, is_unavailable)
     };
     let mut shards = cluster.placement.iter();
     let found = shards.find(|shard| {
         let mut moves = cluster.moves.iter();
-        let Some(order) = moves.find(|known| known.shard == shard.shard) else {
-            return loses(&shard.replicas, 0);
+        let Some(active_move) = moves.find(|candidate| candidate.shard == shard.shard) else {
+            return loses_majority(&shard.replicas, 0);
         };
-        let mut placed = shard.replicas.iter();
-        let is_damaged = placed.any(|old| old.replica == order.from && old.node == order.node);
-        let mut later = shard.replicas.clone();
-        let (replica, node) = (order.to, order.node.clone());
-        put(&mut later, order.from, ReplicaPlacement { replica, node });
-        loses(&shard.replicas, if is_damaged { order.from } else { 0 }) || loses(&later, 0)
+        let mut current = shard.replicas.iter();
+        let is_corrupt =
+            current.any(|old| old.replica == active_move.from && old.node == active_move.node);
+        let mut after_move = shard.replicas.clone();
+        let (replica, node) = (active_move.to, active_move.node.clone());
+        replace_or_add(
+            &mut after_move,
+            active_move.from,
+            ReplicaPlacement { replica, node },
+        );
+        loses_majority(
+            &shard.replicas,
+            if is_corrupt { active_move.from } else { 0 },
+        ) || loses_majority(&after_move, 0)
     });
     found.map(|shard| ShardId(shard.shard))
 }

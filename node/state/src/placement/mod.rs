@@ -8,5 +8,5 @@ pub mod planner;
 mod ring;
 mod voters;
 
-pub use plan::{PlanError, founded, plan};
+pub use plan::{PlanError, initial_state, plan};
 pub use voters::{keeps_majority, voters};

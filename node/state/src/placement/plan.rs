@@ -6,7 +6,7 @@ use bytes::Bytes;
 use roost_base::types::NodeId;
 use roost_proto::storage::{ClusterState, Member, NodeRecord, NodeState, Plan};
 
-use super::planner::{Node, place};
+use super::planner::{Node, initial_placement};
 
 /// Why no cluster can be created with these settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -55,7 +55,7 @@ pub fn plan(
         .zip(zones)
         .map(|(id, zone)| Node::new(id, zone))
         .collect();
-    let placement = place(&healthy, shards, replication_factor);
+    let placement = initial_placement(&healthy, shards, replication_factor);
     let replicas = placement.iter().flat_map(|shard| &shard.replicas);
     let last_replica = replicas.map(|replica| replica.replica).max();
     let levels = nodes.iter().map(|node| node.feature_level);
@@ -75,7 +75,7 @@ pub fn plan(
 
 /// The state of a cluster that was just created from this plan. Its epoch is 0: the meta shard has not recorded it yet.
 #[must_use]
-pub fn founded(plan: &Plan) -> ClusterState {
+pub fn initial_state(plan: &Plan) -> ClusterState {
     let member = |node: &NodeRecord| Member {
         record: Some(node.clone()),
         state: NodeState::Serving.into(),
@@ -113,35 +113,35 @@ mod tests {
         }
     }
 
-    fn make(nodes: Vec<NodeRecord>, shards: u32, factor: u32) -> Result<Plan, PlanError> {
+    fn make_plan(nodes: Vec<NodeRecord>, shards: u32, factor: u32) -> Result<Plan, PlanError> {
         plan("c".to_owned(), nodes, shards, factor, Bytes::new())
     }
 
     #[test]
-    fn the_same_nodes_in_any_order_make_the_same_plan() {
-        let plan = make(vec![record(1), record(2), record(3)], 4, 3).expect("fits");
+    fn plan_is_independent_of_node_order() {
+        let plan = make_plan(vec![record(1), record(2), record(3)], 4, 3).expect("fits");
         assert_eq!(
-            make(vec![record(3), record(1), record(2)], 4, 3),
+            make_plan(vec![record(3), record(1), record(2)], 4, 3),
             Ok(plan.clone())
         );
         assert_eq!((plan.next_replica, plan.placement.len()), (16, 5));
     }
 
     #[test]
-    fn the_reason_why_a_cluster_cannot_be_planned_is_named() {
-        assert_eq!(make(vec![record(1)], 3, 1), Err(PlanError::Shards(3)));
-        assert_eq!(make(vec![record(1)], 0, 1), Err(PlanError::Shards(0)));
+    fn reports_invalid_settings() {
+        assert_eq!(make_plan(vec![record(1)], 3, 1), Err(PlanError::Shards(3)));
+        assert_eq!(make_plan(vec![record(1)], 0, 1), Err(PlanError::Shards(0)));
         assert_eq!(
-            make(vec![record(1)], 4, 0),
+            make_plan(vec![record(1)], 4, 0),
             Err(PlanError::ReplicationFactor)
         );
-        assert_eq!(make(vec![], 4, 1), Err(PlanError::Nodes));
+        assert_eq!(make_plan(vec![], 4, 1), Err(PlanError::Nodes));
         assert_eq!(
-            make(vec![record(1), record(1)], 4, 1),
+            make_plan(vec![record(1), record(1)], 4, 1),
             Err(PlanError::Nodes)
         );
         assert_eq!(
-            make(vec![NodeRecord::default()], 4, 1),
+            make_plan(vec![NodeRecord::default()], 4, 1),
             Err(PlanError::NodeId)
         );
     }

@@ -64,14 +64,14 @@ struct ExplicitHash;
 
 impl RingHash for ExplicitHash {
     fn hash_item<T: Hash>(&self, item: &T) -> u64 {
-        let mut bytes = Collected::default();
+        let mut bytes = BufferedHasher::default();
         item.hash(&mut bytes);
         bytes.finish()
     }
 
     fn hash_vnode<K: Hash>(&self, node_key: &K, vnode_seq: usize) -> u64 {
         let number = u32::try_from(vnode_seq).expect("a node has few virtual nodes");
-        let mut bytes = Collected::default();
+        let mut bytes = BufferedHasher::default();
         node_key.hash(&mut bytes);
         bytes.write(&number.to_le_bytes());
         bytes.finish()
@@ -81,9 +81,9 @@ impl RingHash for ExplicitHash {
 /// The keys write only byte slices, so this collects exactly the bytes that their docs name. They fit without an
 /// allocation: with one, building a large ring takes more than twice as long.
 #[derive(Default)]
-struct Collected(SmallVec<[u8; 24]>);
+struct BufferedHasher(SmallVec<[u8; 24]>);
 
-impl Hasher for Collected {
+impl Hasher for BufferedHasher {
     fn finish(&self) -> u64 {
         xxh3_64(&self.0)
     }
@@ -99,12 +99,12 @@ mod tests {
 
     /// Golden values: the hashed bytes and the hash must not change by accident.
     #[test]
-    fn the_hash_is_stable() {
+    fn hash_is_stable() {
         let node = NodeKey(NodeId::from_random([1; 16]));
-        let mut spelled = b"n".to_vec();
-        spelled.extend_from_slice(node.0.as_bytes());
-        spelled.extend_from_slice(&[5, 0, 0, 0]);
-        assert_eq!(ExplicitHash.hash_vnode(&node, 5), xxh3_64(&spelled));
+        let mut expected_bytes = b"n".to_vec();
+        expected_bytes.extend_from_slice(node.0.as_bytes());
+        expected_bytes.extend_from_slice(&[5, 0, 0, 0]);
+        assert_eq!(ExplicitHash.hash_vnode(&node, 5), xxh3_64(&expected_bytes));
         let shard = ExplicitHash.hash_item(&ShardKey(ShardId(0x0102)));
         assert_eq!(shard, xxh3_64(&[b's', 2, 1, 0, 0]));
         assert_eq!(shard, GOLDEN_SHARD_HASH);
@@ -115,7 +115,7 @@ mod tests {
     const GOLDEN_NODE_HASH: u64 = 17_760_699_869_469_003_682;
 
     #[test]
-    fn every_node_once_and_in_an_order_that_survives_a_loss() {
+    fn preference_is_complete_and_stable_after_node_loss() {
         let nodes: Vec<_> = (1..=5).map(|n| NodeId::from_random([n; 16])).collect();
         let (all, fewer) = (Ring::new(&nodes), Ring::new(&nodes[1..]));
         for shard in (0..64).map(ShardId) {

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::keys::is_set_once;
-use super::{Batch, Column, Error, Fill, Op, Read, Reclaimed, Rows, Store};
+use super::keys::is_write_once;
+use super::{Batch, Column, Error, Op, PurgeStats, Read, Rows, Store, StoreUsage};
 
 type Map = BTreeMap<Bytes, Bytes>;
 
@@ -40,7 +40,7 @@ struct Disk {
     crashed: bool,
     syncs_blocked: bool,
     syncs_fail: bool,
-    syncs_lie: bool,
+    syncs_skipped: bool,
 }
 
 impl MemoryStore {
@@ -105,8 +105,8 @@ impl MemoryStore {
     }
 
     /// Makes every sync from now on report success without doing anything. A test of durability has to notice this.
-    pub fn lie_about_syncs(&self, lie: bool) {
-        self.shared.disk.lock().syncs_lie = lie;
+    pub fn skip_syncs(&self, skip: bool) {
+        self.shared.disk.lock().syncs_skipped = skip;
     }
 
     /// Makes reads of this key return a value with one flipped bit, from now on and after every crash, until the key is
@@ -117,10 +117,10 @@ impl MemoryStore {
         Arc::make_mut(&mut disk.visible.flipped).insert((column, key));
     }
 
-    fn alive(&self, action: &'static str) -> Result<MutexGuard<'_, Disk>, Error> {
+    fn lock_if_alive(&self, action: &'static str) -> Result<MutexGuard<'_, Disk>, Error> {
         let disk = self.shared.disk.lock();
         if disk.crashed {
-            Err(io(action, "this process has crashed"))
+            Err(io_error(action, "this process has crashed"))
         } else {
             Ok(disk)
         }
@@ -129,11 +129,11 @@ impl MemoryStore {
 
 impl Read for MemoryStore {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.alive("reading")?.visible.get(column, key)
+        self.lock_if_alive("reading")?.visible.get(column, key)
     }
 
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_> {
-        match self.alive("reading") {
+        match self.lock_if_alive("reading") {
             Ok(disk) => Box::new(disk.visible.rows(column, range)),
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
@@ -142,24 +142,24 @@ impl Read for MemoryStore {
 
 impl Store for MemoryStore {
     fn write(&self, batch: Batch) -> Result<(), Error> {
-        let mut disk = self.alive("writing")?;
+        let mut disk = self.lock_if_alive("writing")?;
         disk.visible.apply(&batch);
         disk.unsynced.push(batch);
         Ok(())
     }
 
     fn sync(&self) -> Result<(), Error> {
-        let mut disk = self.alive("syncing")?;
+        let mut disk = self.lock_if_alive("syncing")?;
         // Batches written while a sync hangs are not covered by it.
         let covered = disk.unsynced.len();
         while disk.syncs_blocked && !disk.crashed {
             self.shared.unblocked.wait(&mut disk);
         }
         if disk.crashed || disk.syncs_fail {
-            return Err(io("syncing", "the test's disk fails"));
+            return Err(io_error("syncing", "the test's disk fails"));
         }
         disk.syncs += 1;
-        if disk.syncs_lie {
+        if disk.syncs_skipped {
             return Ok(());
         }
         // Another sync may have taken some of these batches.
@@ -171,18 +171,20 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn freeze(&self) -> Arc<dyn Read> {
+    fn snapshot(&self) -> Arc<dyn Read> {
         Arc::new(self.shared.disk.lock().visible.clone())
     }
 
     /// Nothing to do: deleted rows are removed at once.
-    fn reclaim(&self) -> Result<Reclaimed, Error> {
-        self.alive("reclaiming").map(|_| Reclaimed::default())
+    fn purge(&self) -> Result<PurgeStats, Error> {
+        self.lock_if_alive("reclaiming")
+            .map(|_| PurgeStats::default())
     }
 
     /// This store has no bounds.
-    fn fill(&self) -> Result<Fill, Error> {
-        self.alive("measuring").map(|_| Fill::default())
+    fn usage(&self) -> Result<StoreUsage, Error> {
+        self.lock_if_alive("measuring")
+            .map(|_| StoreUsage::default())
     }
 }
 
@@ -216,9 +218,9 @@ impl View {
         for op in &batch.0 {
             match op {
                 Op::Put(column, key, value) => {
-                    self.mend(*column, key);
+                    self.clear_bit_flip(*column, key);
                     let before = self.map_mut(*column).insert(key.clone(), value.clone());
-                    let is_set_once = *column == Column::State && is_set_once(key);
+                    let is_set_once = *column == Column::State && is_write_once(key);
                     assert!(
                         !is_set_once || before.is_none(),
                         "an entry, receipt or outbox row is set twice: RocksDB would delete only its last value"
@@ -229,8 +231,8 @@ impl View {
                 }
                 Op::DeleteRange(column, range) => {
                     let map = self.map_mut(*column);
-                    let gone: Vec<Bytes> = keys_in(map, range).cloned().collect();
-                    for key in gone {
+                    let deleted: Vec<Bytes> = keys_in(map, range).cloned().collect();
+                    for key in deleted {
                         map.remove(&key);
                     }
                 }
@@ -238,7 +240,7 @@ impl View {
         }
     }
 
-    fn mend(&mut self, column: Column, key: &Bytes) {
+    fn clear_bit_flip(&mut self, column: Column, key: &Bytes) {
         if !self.flipped.is_empty() {
             Arc::make_mut(&mut self.flipped).remove(&(column, key.clone()));
         }
@@ -253,23 +255,23 @@ impl View {
         }
     }
 
-    fn served(&self, column: Column, key: &Bytes, value: &Bytes) -> Bytes {
+    fn read_value(&self, column: Column, key: &Bytes, value: &Bytes) -> Bytes {
         if self.flipped.is_empty() || !self.flipped.contains(&(column, key.clone())) {
             return value.clone();
         }
-        let mut damaged = value.to_vec();
-        let middle = damaged.len() / 2;
-        if let Some(byte) = damaged.get_mut(middle) {
+        let mut corrupted = value.to_vec();
+        let middle = corrupted.len() / 2;
+        if let Some(byte) = corrupted.get_mut(middle) {
             *byte ^= 1;
         }
-        damaged.into()
+        corrupted.into()
     }
 }
 
 impl Read for View {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let row = self.map(column).get_key_value(key);
-        Ok(row.map(|(key, value)| self.served(column, key, value)))
+        Ok(row.map(|(key, value)| self.read_value(column, key, value)))
     }
 
     fn scan(&self, column: Column, range: Range<Bytes>) -> Rows<'_> {
@@ -298,7 +300,7 @@ impl Iterator for ViewRows {
         }
         let rest = (self.next.clone(), Bound::Excluded(self.end.clone()));
         let (key, value) = self.view.map(self.column).range(rest).next()?;
-        let row = (key.clone(), self.view.served(self.column, key, value));
+        let row = (key.clone(), self.view.read_value(self.column, key, value));
         self.next = Bound::Excluded(row.0.clone());
         Some(Ok(row))
     }
@@ -309,7 +311,7 @@ fn keys_in<'a>(map: &'a Map, range: &Range<Bytes>) -> impl DoubleEndedIterator<I
     map.range(range.start.clone()..end).map(|(key, _)| key)
 }
 
-fn io(action: &'static str, message: &str) -> Error {
+fn io_error(action: &'static str, message: &str) -> Error {
     Error::Io {
         action,
         message: message.to_owned(),
@@ -321,7 +323,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
 
     use super::*;
-    use crate::storage::numbered;
+    use crate::storage::read_numbered;
 
     fn put(store: &MemoryStore, key: &'static str) {
         let mut batch = Batch::default();
@@ -337,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_keeps_what_was_synced_and_a_prefix_of_the_rest() {
+    fn crash_keeps_synced_batches_and_prefix_of_unsynced() {
         let store = MemoryStore::new();
         put(&store, "a");
         store.sync().unwrap();
@@ -351,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_crash_the_old_process_does_nothing() {
+    fn old_handle_fails_after_crash() {
         let store = MemoryStore::new();
         let next = store.crash(0);
         assert!(store.write(Batch::default()).is_err());
@@ -361,11 +363,11 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_view_and_a_running_scan_do_not_change() {
+    fn snapshots_and_scans_ignore_later_writes() {
         let store = MemoryStore::new();
         put(&store, "a");
         put(&store, "b");
-        let frozen = store.freeze();
+        let snapshot = store.snapshot();
         let mut scan = store.scan(
             Column::State,
             Bytes::from_static(b"a")..Bytes::from_static(b"z"),
@@ -373,12 +375,12 @@ mod tests {
         assert_eq!(scan.next().unwrap().unwrap().0, "a");
         put(&store, "c");
         assert_eq!(scan.count(), 1);
-        assert_eq!(keys(&*frozen), ["a", "b"]);
+        assert_eq!(keys(&*snapshot), ["a", "b"]);
         assert_eq!(keys(&store), ["a", "b", "c"]);
     }
 
     #[test]
-    fn a_batch_is_applied_in_order() {
+    fn batch_is_applied_in_order() {
         let store = MemoryStore::new();
         put(&store, "a");
         let mut batch = Batch::default();
@@ -397,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn numbered_rows_are_the_same_whether_few_or_many() {
+    fn point_lookups_and_scans_return_same_numbered_rows() {
         let store = MemoryStore::new();
         let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
         let mut batch = Batch::default();
@@ -406,26 +408,30 @@ mod tests {
         }
         store.write(batch).unwrap();
         for (start, end) in [(0, 0), (5, 4), (0, 16), (7, 23), (7, 24), (0, 200)] {
-            let rows = numbered(&store, start..end, key);
+            let rows = read_numbered(&store, start..end, key);
             let found: Vec<Bytes> = rows.map(|row| row.unwrap().0).collect();
-            let there = (start..end.min(100)).filter(|number| number % 3 != 0);
-            assert_eq!(found, there.map(key).collect::<Vec<_>>(), "{start}..{end}");
+            let expected = (start..end.min(100)).filter(|number| number % 3 != 0);
+            assert_eq!(
+                found,
+                expected.map(key).collect::<Vec<_>>(),
+                "{start}..{end}"
+            );
         }
     }
 
     #[test]
-    fn faults_are_seen() {
+    fn injected_faults_take_effect() {
         let store = MemoryStore::new();
         put(&store, "a");
         store.fail_syncs(true);
         assert!(store.sync().is_err());
         store.fail_syncs(false);
-        store.lie_about_syncs(true);
+        store.skip_syncs(true);
         store.sync().unwrap();
         assert_eq!(store.unsynced(), 1);
         store.flip_bit(Column::State, b"a");
-        let damaged = store.get(Column::State, b"a").unwrap().unwrap();
-        assert_ne!(damaged, "value");
+        let corrupted = store.get(Column::State, b"a").unwrap().unwrap();
+        assert_ne!(corrupted, "value");
         put(&store, "a");
         assert_eq!(store.get(Column::State, b"a").unwrap().unwrap(), "value");
     }
@@ -436,7 +442,7 @@ mod tests {
         reason = "a blocked sync needs its own thread"
     )]
     #[test]
-    fn a_hanging_sync_ends_by_release_or_crash() {
+    fn blocked_sync_returns_on_release_or_crash() {
         let store = MemoryStore::new();
         put(&store, "a");
         store.block_syncs(true);

@@ -104,15 +104,15 @@ pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Error>> + Sen
 
 /// Up to this many numbered rows are read one by one. For more rows one iterator costs less: it keeps its position in
 /// each file.
-pub const LOOKED_UP_MAX: u64 = 16;
+pub const POINT_LOOKUPS_MAX: u64 = 16;
 
 /// Rows of the state column whose keys differ only by a number, in the order of that number.
-pub fn numbered<'a>(
+pub fn read_numbered<'a>(
     read: &'a dyn Read,
     numbers: Range<u64>,
     key: impl Fn(u64) -> Bytes + Send + 'a,
 ) -> Rows<'a> {
-    if numbers.end.saturating_sub(numbers.start) > LOOKED_UP_MAX {
+    if numbers.end.saturating_sub(numbers.start) > POINT_LOOKUPS_MAX {
         return read.scan(Column::State, key(numbers.start)..key(numbers.end));
     }
     Box::new(numbers.filter_map(move |number| {
@@ -144,18 +144,18 @@ pub trait Read: Send + Sync {
 
 /// What one [`Store::reclaim`] did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reclaimed {
+pub struct PurgeStats {
     /// Ranges whose deleted rows are in no file any more.
     pub ranges: usize,
     /// Ranges that must wait: a frozen view is older than their deletion, or still reads the files that hold them.
-    pub waiting: usize,
+    pub deferred: usize,
     /// Bytes of the new table files that remain after reclaiming.
     pub rewritten_bytes: u64,
 }
 
 /// How much of each bound of the store is used. All values are 0 for a store without bounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Fill {
+pub struct StoreUsage {
     /// Bytes of table file blocks cached in memory.
     pub block_cache_bytes: u64,
     /// Bytes of memory for writes that are not yet in a table file, over all columns.
@@ -181,7 +181,7 @@ pub trait Store: Read + 'static {
     fn sync(&self) -> Result<(), Error>;
 
     /// A view that later writes do not change. It keeps deleted rows on disk, so hold it only for a bounded time.
-    fn freeze(&self) -> Arc<dyn Read>;
+    fn snapshot(&self) -> Arc<dyn Read>;
 
     /// Removes deleted messages from every file, including the write-ahead log (contract C5): queue entries, and ranges
     /// of any rows. Rows that a frozen view may still read wait for the next call. The cost depends on the deleted
@@ -189,11 +189,11 @@ pub trait Store: Read + 'static {
     ///
     /// # Errors
     /// [`Error::Io`].
-    fn reclaim(&self) -> Result<Reclaimed, Error>;
+    fn purge(&self) -> Result<PurgeStats, Error>;
 
     /// How much of each bound is used, for metrics. Reads file metadata, and so may block as long as the disk hangs.
     ///
     /// # Errors
     /// [`Error::Io`].
-    fn fill(&self) -> Result<Fill, Error>;
+    fn usage(&self) -> Result<StoreUsage, Error>;
 }

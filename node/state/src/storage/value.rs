@@ -7,7 +7,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message;
 use roost_base::failpoints;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 
 use super::keys::Key;
 use super::{Error, Read};
@@ -34,12 +34,13 @@ pub fn encode(key: &[u8], message: &impl Message) -> Bytes {
 /// [`Error::Corrupt`] if the checksum fails or the payload is no such message, [`Error::UnknownFormat`] if a newer
 /// version wrote it.
 pub fn decode<M: Message + Default>(
-    what: &'static str,
+    row_kind: &'static str,
     key: &[u8],
     value: Bytes,
 ) -> Result<M, Error> {
     // The decoder's error names fields of the schema, never their content.
-    M::decode(open(what, key, value)?).map_err(|error| corrupt(what, error.to_string()))
+    M::decode(decode_raw(row_kind, key, value)?)
+        .map_err(|error| corrupt(row_kind, error.to_string()))
 }
 
 /// Reads a key and decodes its value.
@@ -53,13 +54,13 @@ pub fn get<M: Message + Default>(
     let bytes = key.encode();
     let value = store.get(key.column(), &bytes)?;
     value
-        .map(|value| decode(key.what(), &bytes, value))
+        .map(|value| decode(key.kind_name(), &bytes, value))
         .transpose()
 }
 
 /// Encodes a payload that is not protobuf as the value of a key.
 #[must_use]
-pub fn seal(key: &[u8], payload: &[u8]) -> Bytes {
+pub fn encode_raw(key: &[u8], payload: &[u8]) -> Bytes {
     write(key, payload.len(), |value| value.put_slice(payload))
 }
 
@@ -67,19 +68,19 @@ pub fn seal(key: &[u8], payload: &[u8]) -> Bytes {
 ///
 /// # Errors
 /// [`Error::Corrupt`] if the checksum fails, [`Error::UnknownFormat`] if a newer version wrote it.
-pub fn open(what: &'static str, key: &[u8], value: Bytes) -> Result<Bytes, Error> {
+pub fn decode_raw(row_kind: &'static str, key: &[u8], value: Bytes) -> Result<Bytes, Error> {
     let payload_end = value.len().checked_sub(CHECKSUM_BYTES);
     let Some(payload_end) = payload_end.filter(|&end| end >= VERSION_BYTES) else {
-        return Err(corrupt(what, "too short for its checksum".to_owned()));
+        return Err(corrupt(row_kind, "too short for its checksum".to_owned()));
     };
     let (checked, stored) = value.split_at(payload_end);
-    if stored != checksum(key, checked) && !failpoints::on(Break::RowUnchecked) {
-        return Err(corrupt(what, "its checksum is wrong".to_owned()));
+    if stored != checksum(key, checked) && !failpoints::on(Failpoint::RowUnchecked) {
+        return Err(corrupt(row_kind, "its checksum is wrong".to_owned()));
     }
     match value[0] {
         VERSION => Ok(value.slice(VERSION_BYTES..payload_end)),
         version => Err(Error::UnknownFormat {
-            what,
+            what: row_kind,
             version: version.into(),
             known: VERSION.into(),
         }),
@@ -99,8 +100,11 @@ fn checksum(key: &[u8], checked: &[u8]) -> [u8; CHECKSUM_BYTES] {
     crc32c::crc32c_append(crc32c::crc32c(key), checked).to_be_bytes()
 }
 
-fn corrupt(what: &'static str, detail: String) -> Error {
-    Error::Corrupt { what, detail }
+fn corrupt(row_kind: &'static str, detail: String) -> Error {
+    Error::Corrupt {
+        what: row_kind,
+        detail,
+    }
 }
 
 #[cfg(test)]
@@ -119,8 +123,8 @@ mod tests {
 
     /// Golden bytes: the format on disk must not change by accident.
     #[test]
-    fn the_layout_is_version_payload_checksum() {
-        let value = seal(b"key", b"payload");
+    fn layout_is_version_payload_checksum() {
+        let value = encode_raw(b"key", b"payload");
         assert_eq!(value[0], 1);
         assert_eq!(&value[1..8], b"payload");
         assert_eq!(
@@ -132,12 +136,12 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_told_apart_from_damage() {
+    fn distinguishes_newer_version_from_corruption() {
         let mut value = vec![2];
         value.extend_from_slice(b"whatever");
         value.extend_from_slice(&checksum(b"key", &value));
         assert!(matches!(
-            open("thing", b"key", value.into()),
+            decode_raw("thing", b"key", value.into()),
             Err(Error::UnknownFormat {
                 what: "thing",
                 version: 2,
@@ -147,8 +151,8 @@ mod tests {
     }
 
     #[test]
-    fn a_sound_value_of_the_wrong_type_is_corrupt() {
-        let value = seal(b"key", &[0xff; 9]);
+    fn wrong_type_with_valid_checksum_is_corrupt() {
+        let value = encode_raw(b"key", &[0xff; 9]);
         assert!(is_corrupt(decode::<Number>("number", b"key", value)));
     }
 
@@ -162,36 +166,36 @@ mod tests {
             ..Entry::default()
         };
         let value = encode(b"key", &entry);
-        let within = value.as_ptr_range();
+        let value_range = value.as_ptr_range();
         let decoded: Entry = decode("entry", b"key", value.clone()).unwrap();
-        assert!(within.contains(&decoded.envelope.as_ref().unwrap().body.as_ptr()));
+        assert!(value_range.contains(&decoded.envelope.as_ref().unwrap().body.as_ptr()));
         assert_eq!(decoded, entry);
     }
 
     proptest! {
         #[test]
-        fn a_sealed_value_opens(key: Vec<u8>, payload: Vec<u8>) {
-            prop_assert_eq!(&open("x", &key, seal(&key, &payload)).unwrap()[..], &payload[..]);
+        fn raw_value_round_trips(key: Vec<u8>, payload: Vec<u8>) {
+            prop_assert_eq!(&decode_raw("x", &key, encode_raw(&key, &payload)).unwrap()[..], &payload[..]);
         }
 
         #[test]
         fn any_flipped_bit_is_rejected(key: Vec<u8>, payload: Vec<u8>, bit: prop::sample::Index) {
-            let mut value = seal(&key, &payload).to_vec();
+            let mut value = encode_raw(&key, &payload).to_vec();
             let bit = bit.index(value.len() * 8);
             value[bit / 8] ^= 1 << (bit % 8);
-            prop_assert!(is_corrupt(open("x", &key, value.into())));
+            prop_assert!(is_corrupt(decode_raw("x", &key, value.into())));
         }
 
         #[test]
         fn any_truncation_is_rejected(key: Vec<u8>, payload: Vec<u8>, end: prop::sample::Index) {
-            let value = seal(&key, &payload);
-            prop_assert!(is_corrupt(open("x", &key, value.slice(..end.index(value.len())))));
+            let value = encode_raw(&key, &payload);
+            prop_assert!(is_corrupt(decode_raw("x", &key, value.slice(..end.index(value.len())))));
         }
 
         #[test]
-        fn another_key_is_rejected(key: Vec<u8>, other: Vec<u8>, payload: Vec<u8>) {
+        fn wrong_key_is_rejected(key: Vec<u8>, other: Vec<u8>, payload: Vec<u8>) {
             prop_assume!(key != other);
-            prop_assert!(is_corrupt(open("x", &other, seal(&key, &payload))));
+            prop_assert!(is_corrupt(decode_raw("x", &other, encode_raw(&key, &payload))));
         }
     }
 }

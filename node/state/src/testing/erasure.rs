@@ -10,10 +10,10 @@ pub const BOB: &str = "+33698765432";
 
 /// Ann and Bob exchange messages and fetch all but one in each direction. Then Ann's account is removed. `pause` is called
 /// after each step.
-pub fn remove_ann(shard: &mut Shard, pause: &mut impl FnMut(&Shard)) {
+pub fn remove_ann(shard: &mut Shard, after_step: &mut impl FnMut(&Shard)) {
     let mut step = |shard: &mut Shard, command| {
-        let outcome = shard.one(command);
-        pause(shard);
+        let outcome = shard.apply_one(command);
+        after_step(shard);
         outcome
     };
     for user in [ANN, BOB] {
@@ -21,27 +21,32 @@ pub fn remove_ann(shard: &mut Shard, pause: &mut impl FnMut(&Shard)) {
     }
     for (from, to) in [(ANN, BOB), (BOB, ANN)] {
         for position in 1..=2 {
-            assert_eq!(shard.say(from, to, item(position)), Ok(Status::Accepted));
+            assert_eq!(
+                shard.send_one(from, to, item(position)),
+                Ok(Status::Accepted)
+            );
             step(shard, ack(to, 1, 1, position));
             step(shard, read(to, 1, from, position));
-            shard.pump();
+            shard.relay_outbox();
         }
         let newest = shard.user(from).next_revision - 1;
         step(shard, receipt_ack(from, 1, newest));
-        assert_eq!(shard.say(from, to, item(3)), Ok(Status::Accepted));
+        assert_eq!(shard.send_one(from, to, item(3)), Ok(Status::Accepted));
     }
     step(shard, remove_account(ANN));
 }
 
 /// Bob fetches what Ann has left for him.
-pub fn fetch_rest(shard: &mut Shard) {
-    shard.pump();
+pub fn fetch_remaining(shard: &mut Shard) {
+    shard.relay_outbox();
     assert_eq!(shard.ack(BOB, 1, 3), Ok((3, false)));
-    shard.pump();
+    shard.relay_outbox();
     let newest = shard.user(BOB).next_revision - 1;
-    assert_eq!(shard.done(receipt_ack(BOB, 1, newest)), Ok(false));
+    assert_eq!(shard.execute(receipt_ack(BOB, 1, newest)), Ok(false));
 }
 
-pub fn has_ann(bytes: &[u8]) -> bool {
-    bytes.windows(ANN.len()).any(|part| part == ANN.as_bytes())
+pub fn contains_ann(bytes: &[u8]) -> bool {
+    bytes
+        .windows(ANN.len())
+        .any(|window| window == ANN.as_bytes())
 }

@@ -85,23 +85,23 @@ impl Shard {
         outcomes
     }
 
-    pub fn one(&mut self, command: command::Command) -> outcome::Outcome {
+    pub fn apply_one(&mut self, command: command::Command) -> outcome::Outcome {
         self.apply(vec![command]).remove(0).outcome.unwrap()
     }
 
     pub fn add(&mut self, user: &str, name: &str) -> outcome::Outcome {
-        self.one(add(user, name))
+        self.apply_one(add(user, name))
     }
 
     pub fn send(&mut self, send: Send) -> Vec<SendResponse> {
-        match self.one(command::Command::Send(send)) {
+        match self.apply_one(command::Command::Send(send)) {
             outcome::Outcome::Send(outcome) => outcome.responses,
             other => panic!("not a send's outcome: {other:?}"),
         }
     }
 
     /// Sends one message and gives its status, or the rejection's code.
-    pub fn say(&mut self, from: &str, to: &str, item: SendItem) -> Result<Status, Code> {
+    pub fn send_one(&mut self, from: &str, to: &str, item: SendItem) -> Result<Status, Code> {
         let send = Send {
             from: from.into(),
             device: 1,
@@ -109,11 +109,11 @@ impl Shard {
             items: vec![item],
             ..Send::default()
         };
-        verdict(&self.send(send)[0])
+        send_result(&self.send(send)[0])
     }
 
     pub fn ack(&mut self, user: &str, device: u32, seq: u64) -> Result<(u64, bool), Code> {
-        match self.one(ack(user, device, 1, seq)) {
+        match self.apply_one(ack(user, device, 1, seq)) {
             outcome::Outcome::Ack(ack) => Ok((ack.cursor.unwrap().seq, ack.more)),
             outcome::Outcome::Rejected(error) => Err(error.code()),
             other => panic!("not an ack's outcome: {other:?}"),
@@ -121,8 +121,8 @@ impl Shard {
     }
 
     /// Applies a command that is answered with `Done` or a rejection.
-    pub fn done(&mut self, command: command::Command) -> Result<bool, Code> {
-        match self.one(command) {
+    pub fn execute(&mut self, command: command::Command) -> Result<bool, Code> {
+        match self.apply_one(command) {
             outcome::Outcome::Done(done) => Ok(done.more),
             outcome::Outcome::Rejected(error) => Err(error.code()),
             other => panic!("neither done nor rejected: {other:?}"),
@@ -130,49 +130,50 @@ impl Shard {
     }
 
     /// Delivers all outbox rows to this same shard, as the leader's pumps do.
-    pub fn pump(&mut self) {
-        self.carry(ShardId(0));
-        self.carry(ShardId(0).copies());
+    pub fn relay_outbox(&mut self) {
+        self.forward(ShardId(0));
+        self.forward(ShardId(0).copy_outbox());
     }
 
     /// As [`Shard::pump`], until nothing is left. Returns the bytes of all rows on their way.
-    pub fn settle(&mut self) -> usize {
+    pub fn drain_outbox(&mut self) -> usize {
         let mut bytes = 0;
         loop {
-            let waiting = [ShardId(0), ShardId(0).copies()].map(|outbox| self.outbox_of(outbox));
-            let waiting = waiting.iter().flatten();
-            let sizes = waiting.map(|(_, item)| item.encoded_len());
+            let pending =
+                [ShardId(0), ShardId(0).copy_outbox()].map(|outbox| self.outbox_of(outbox));
+            let pending = pending.iter().flatten();
+            let sizes = pending.map(|(_, item)| item.encoded_len());
             match sizes.sum() {
                 0 => return bytes,
                 more => bytes += more,
             }
-            self.pump();
+            self.relay_outbox();
         }
     }
 
     /// Does the jobs that are due, as the leader does.
     pub fn run_jobs(&mut self) {
-        let due = self.read().due_jobs(self.now_ms, None, 99).unwrap();
+        let due = self.reader().due_jobs(self.now_ms, None, 99).unwrap();
         let jobs = due.into_iter().map(|(id, _)| id).collect();
         let run = command::Command::RunJob(RunJob { jobs });
-        assert_eq!(self.done(run), Ok(false));
+        assert_eq!(self.execute(run), Ok(false));
     }
 
-    fn carry(&mut self, outbox: ShardId) {
+    fn forward(&mut self, outbox: ShardId) {
         let items = self.outbox_of(outbox);
         let Some(last) = items.last().map(|(number, _)| *number) else {
             return;
         };
-        self.one(inbound(outbox, items));
+        self.apply_one(inbound(outbox, items));
         let trim = OutboxTrim {
             destination: outbox.0,
             number: last,
         };
-        assert_eq!(self.done(command::Command::OutboxTrim(trim)), Ok(false));
+        assert_eq!(self.execute(command::Command::OutboxTrim(trim)), Ok(false));
     }
 
     /// Lets time pass while the shard has a leader, which proposes a batch now and then.
-    pub fn pass_days(&mut self, days: u64) {
+    pub fn advance_days(&mut self, days: u64) {
         for _ in 0..days {
             self.now_ms += DAY_MS;
             self.apply(Vec::new());
@@ -181,11 +182,11 @@ impl Shard {
 
     /// Sweeps until nothing is left.
     pub fn sweep(&mut self) {
-        while self.done(command::Command::SweepIds(SweepIds {})) == Ok(true) {}
+        while self.execute(command::Command::SweepIds(SweepIds {})) == Ok(true) {}
     }
 
     pub fn receipts(&self, name: &str) -> Vec<Receipt> {
-        let read = self.read().receipts(name, 0, usize::MAX, u64::MAX);
+        let read = self.reader().receipts(name, 0, usize::MAX, u64::MAX);
         read.unwrap().receipts
     }
 
@@ -195,25 +196,28 @@ impl Shard {
     }
 
     pub fn outbox_of(&self, outbox: ShardId) -> Vec<(u64, OutboxItem)> {
-        let items = self.read().outbox(outbox, 1, usize::MAX, u64::MAX);
+        let items = self.reader().outbox(outbox, 1, usize::MAX, u64::MAX);
         items.unwrap()
     }
 
-    pub fn read(&self) -> Reader<'_> {
+    pub fn reader(&self) -> Reader<'_> {
         Reader::new(&self.store, HOME)
     }
 
     pub fn user(&self, name: &str) -> User {
-        self.read().user(name).unwrap().unwrap()
+        self.reader().user(name).unwrap().unwrap()
     }
 
     pub fn seqs(&self, name: &str) -> Vec<u64> {
-        let slice = self.read().entries(name, 1, usize::MAX, u64::MAX).unwrap();
+        let slice = self
+            .reader()
+            .entries(name, 1, usize::MAX, u64::MAX)
+            .unwrap();
         slice.entries.into_iter().map(|(seq, _)| seq).collect()
     }
 
     /// The store as it is now.
-    pub fn copy(&self) -> MemoryStore {
+    pub fn snapshot(&self) -> MemoryStore {
         let store = MemoryStore::new();
         let mut rows = Writes::default();
         for (key, value) in self.rows() {
@@ -224,17 +228,17 @@ impl Shard {
     }
 
     /// All commands since `left` are lost with most replicas, and the shard is recovered.
-    pub fn continue_from(&mut self, left: MemoryStore) {
-        self.store = left;
+    pub fn recover_from(&mut self, snapshot: MemoryStore) {
+        self.store = snapshot;
         self.renumber();
     }
 
     /// What a recovery does.
     pub fn renumber(&mut self) {
-        self.leap(Leap::recovery(0));
+        self.apply_leap(Leap::recovery(0));
     }
 
-    pub fn leap(&mut self, leap: Leap) {
+    pub fn apply_leap(&mut self, leap: Leap) {
         let mut after = None;
         loop {
             let mut txn = Txn::new(&self.store, HOME);
@@ -336,7 +340,7 @@ pub fn read(user: &str, device: u32, from: &str, seq: u64) -> command::Command {
         user: user.into(),
         device,
         from: from.into(),
-        up_to: at(seq),
+        up_to: cursor_at(seq),
         ..Read::default()
     })
 }
@@ -360,18 +364,18 @@ pub fn create_group(group: &str, by: &str, add: &[&str]) -> command::Command {
 }
 
 /// A read mark of a member: up to `seq` in the member's queue, and up to `place` in [`GROUP`].
-pub fn read_in_group(user: &str, seq: u64, place: u64) -> command::Command {
+pub fn read_in_group(user: &str, seq: u64, group_seq: u64) -> command::Command {
     command::Command::Read(Read {
         user: user.into(),
         device: 1,
         from: GROUP.into(),
-        up_to: at(seq),
-        message_ref: at(place),
+        up_to: cursor_at(seq),
+        message_ref: cursor_at(group_seq),
         copies: true,
     })
 }
 
-pub fn at(seq: u64) -> Option<Cursor> {
+pub fn cursor_at(seq: u64) -> Option<Cursor> {
     Some(Cursor {
         incarnation: 1,
         seq,
@@ -392,7 +396,7 @@ pub fn expire(users: &[&str]) -> command::Command {
     })
 }
 
-pub fn verdict(response: &SendResponse) -> Result<Status, Code> {
+pub fn send_result(response: &SendResponse) -> Result<Status, Code> {
     match &response.error {
         Some(error) => Err(Error::code(error)),
         None => Ok(response.status()),
@@ -409,7 +413,7 @@ pub fn receipt(item: OutboxItem) -> Receipt {
 /// An outbox row: (to, status, up_to_seq, expired).
 pub type ReceiptSummary = (String, Status, u64, Vec<(u64, u64)>);
 
-pub fn owed(shard: &Shard) -> Vec<ReceiptSummary> {
+pub fn pending_receipts(shard: &Shard) -> Vec<ReceiptSummary> {
     let items = shard.outbox().into_iter();
     items
         .map(|(_, item)| {
@@ -428,7 +432,7 @@ pub fn expired(to: &str, ranges: &[(u64, u64)]) -> ReceiptSummary {
     (to.into(), Status::Expired, 0, ranges.to_vec())
 }
 
-pub fn fill(shard: &mut Shard, positions: std::ops::RangeInclusive<u64>) {
+pub fn fill_queue(shard: &mut Shard, positions: std::ops::RangeInclusive<u64>) {
     let send = Send {
         from: "alice".into(),
         device: 1,
@@ -437,6 +441,6 @@ pub fn fill(shard: &mut Shard, positions: std::ops::RangeInclusive<u64>) {
         ..Send::default()
     };
     for response in shard.send(send) {
-        assert_eq!(verdict(&response), Ok(Status::Accepted));
+        assert_eq!(send_result(&response), Ok(Status::Accepted));
     }
 }

@@ -29,7 +29,7 @@ pub fn seed() -> u64 {
 
 /// Goal: property tests never draw a seed of their own, which would make a run unrepeatable.
 #[test]
-fn property_tests_use_the_seed_of_the_run() {
+fn property_tests_use_fixed_seed() {
     use proptest::test_runner::{Config, RngSeed};
     assert_eq!(Config::default().rng_seed, RngSeed::Fixed(seed()));
 }

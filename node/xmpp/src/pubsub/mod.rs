@@ -5,7 +5,9 @@ mod events;
 mod options;
 mod profile;
 
-pub(super) use events::{event, event_of, interests, newest, news};
+pub(super) use events::{
+    event_message, items_event, latest_item_events, parse_interests, translate_event,
+};
 use roost_base::types::UserId;
 use roost_messaging::accounts::pubsub::Item;
 use roost_messaging::accounts::{Accounts, Identity};
@@ -15,20 +17,20 @@ use roost_proto::storage::{Access, TopicOptions};
 use roost_state::shard::{TOPIC_DEFAULT, TOPIC_PRIVATE};
 use uuid::Uuid;
 
-use self::options::{form as options_form, wanted};
-use crate::context::{Failure, Xmpp, accounts, failure, user};
+use self::options::{form as options_form, parse_options};
+use crate::context::{Failure, Xmpp, accounts, resolve_user, to_failure};
 use crate::xml::Element;
 use crate::{messages, muc, ns, xml};
 
 /// Topics of this server itself begin like this. Clients do not see them.
-const OWN_PREFIX: &str = "roost:";
+const INTERNAL_PREFIX: &str = "roost:";
 
 /// The topic of private elements.
-const PRIVATE: &str = "roost:private";
+const PRIVATE_TOPIC: &str = "roost:private";
 
 /// A question about what somebody publishes.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum TopicQuestion {
+pub(super) enum PubsubRequest {
     Publish {
         topic: String,
         item: Option<Element>,
@@ -39,7 +41,7 @@ pub(super) enum TopicQuestion {
     Retract(String, Option<String>),
     Items {
         /// The address of the publisher.
-        of: String,
+        publisher: String,
         topic: String,
         ids: Vec<String>,
         items_max: u32,
@@ -54,245 +56,267 @@ pub(super) enum TopicQuestion {
 }
 
 /// Reads a question to the publisher `of`. `None` if it is not supported.
-pub(super) fn read(question: &Element, is_own: bool, of: &str) -> Option<TopicQuestion> {
-    let verb = question.children().next()?;
-    let topic = verb.attribute("node").unwrap_or_default().to_owned();
+pub(super) fn parse(payload: &Element, is_own: bool, publisher: &str) -> Option<PubsubRequest> {
+    let action = payload.children().next()?;
+    let topic = action.attribute("node").unwrap_or_default().to_owned();
     let id = |item: &Element| item.attribute("id").unwrap_or_default().to_owned();
-    if topic.is_empty() || topic.starts_with(OWN_PREFIX) {
+    if topic.is_empty() || topic.starts_with(INTERNAL_PREFIX) {
         return None;
     }
-    if verb.name() == "items" {
-        let items_max = verb.attribute("max_items");
-        return Some(TopicQuestion::Items {
-            of: of.to_owned(),
+    if action.name() == "items" {
+        let items_max = action.attribute("max_items");
+        return Some(PubsubRequest::Items {
+            publisher: publisher.to_owned(),
             topic,
-            ids: verb.children().map(id).collect(),
+            ids: action.children().map(id).collect(),
             items_max: items_max.and_then(|max| max.parse().ok()).unwrap_or(0),
         });
     }
     let form = |name| {
-        let options = question.child(ns::PUBSUB, name)?;
+        let options = payload.child(ns::PUBSUB, name)?;
         options.child(ns::FORMS, "x").cloned()
     };
-    let asked = match (verb.namespace(), verb.name()) {
-        (ns::PUBSUB, "publish") => TopicQuestion::Publish {
+    let request = match (action.namespace(), action.name()) {
+        (ns::PUBSUB, "publish") => PubsubRequest::Publish {
             topic,
-            item: Some(verb.child(ns::PUBSUB, "item")?.clone()),
+            item: Some(action.child(ns::PUBSUB, "item")?.clone()),
             options: form("publish-options"),
         },
-        (ns::PUBSUB, "create") => TopicQuestion::Publish {
+        (ns::PUBSUB, "create") => PubsubRequest::Publish {
             topic,
             item: None,
             options: form("configure"),
         },
         (ns::PUBSUB, "retract") => {
-            let item = verb.child(ns::PUBSUB, "item")?.attribute("id")?;
-            TopicQuestion::Retract(topic, Some(item.to_owned()))
+            let item = action.child(ns::PUBSUB, "item")?.attribute("id")?;
+            PubsubRequest::Retract(topic, Some(item.to_owned()))
         }
-        (ns::PUBSUB_OWNER, "delete") => TopicQuestion::Retract(topic, None),
-        (ns::PUBSUB_OWNER, "configure") => match verb.child(ns::FORMS, "x") {
-            Some(form) => TopicQuestion::SetOptions(topic, form.clone()),
-            None => TopicQuestion::Options(topic),
+        (ns::PUBSUB_OWNER, "delete") => PubsubRequest::Retract(topic, None),
+        (ns::PUBSUB_OWNER, "configure") => match action.child(ns::FORMS, "x") {
+            Some(form) => PubsubRequest::SetOptions(topic, form.clone()),
+            None => PubsubRequest::Options(topic),
         },
         _ => return None,
     };
-    is_own.then_some(asked)
+    is_own.then_some(request)
 }
 
 /// Carries a question out, and returns the content of the answer.
-pub(super) async fn answer(
+pub(super) async fn handle(
     xmpp: &Xmpp,
-    by: &Identity,
-    asked: TopicQuestion,
+    caller: &Identity,
+    request: PubsubRequest,
 ) -> Result<Option<Element>, Failure> {
     let accounts = accounts(xmpp)?;
-    match asked {
-        TopicQuestion::Publish {
+    match request {
+        PubsubRequest::Publish {
             topic,
             item,
             options,
-        } => publish(accounts, by, topic, item, options).await.map(Some),
-        TopicQuestion::Retract(topic, Some(room)) if topic == ns::BOOKMARKS => {
+        } => publish(accounts, caller, topic, item, options)
+            .await
+            .map(Some),
+        PubsubRequest::Retract(topic, Some(room)) if topic == ns::BOOKMARKS => {
             // Removing the bookmark of a group means leaving the group.
-            let group = user(xmpp, &room)?;
-            let leaves = ChangeGroupRequest {
-                remove: vec![by.user.to_string()],
+            let group = resolve_user(xmpp, &room)?;
+            let change = ChangeGroupRequest {
+                remove: vec![caller.user.to_string()],
                 ..ChangeGroupRequest::default()
             };
-            match muc::apply(xmpp, by, &group, leaves).await {
+            match muc::change_group(xmpp, caller, &group, change).await {
                 Ok(()) | Err(("item-not-found", _)) => {}
-                Err(failed) => return Err(failed),
+                Err(error) => return Err(error),
             }
-            match retract(accounts, by, topic, Some(room)).await {
+            match retract(accounts, caller, topic, Some(room)).await {
                 Ok(()) | Err(("item-not-found", _)) => Ok(None),
-                Err(failed) => Err(failed),
+                Err(error) => Err(error),
             }
         }
-        TopicQuestion::Retract(topic, item) => {
-            retract(accounts, by, topic, item).await?;
+        PubsubRequest::Retract(topic, item) => {
+            retract(accounts, caller, topic, item).await?;
             Ok(None)
         }
-        TopicQuestion::Options(topic) => {
-            let known = options_of(accounts, by, &topic).await?;
-            let form = options_form(known.ok_or_else(|| no_topic(&topic))?);
+        PubsubRequest::Options(topic) => {
+            let existing = load_options(accounts, caller, &topic).await?;
+            let form = options_form(existing.ok_or_else(|| topic_not_found(&topic))?);
             let configure = Element::new(ns::PUBSUB_OWNER, "configure").with("node", topic);
             let configured = Element::new(ns::PUBSUB_OWNER, "pubsub");
-            Ok(Some(configured.holding(configure.holding(form))))
+            Ok(Some(configured.with_child(configure.with_child(form))))
         }
-        TopicQuestion::SetOptions(topic, form) => {
-            set_options(accounts, by, topic, &form).await?;
+        PubsubRequest::SetOptions(topic, form) => {
+            set_options(accounts, caller, topic, &form).await?;
             Ok(None)
         }
-        TopicQuestion::Private(wanted) if wanted.is(OLD_BOOKMARKS, "storage") => {
-            let known = private(accounts, by, wanted).await?;
-            old_bookmarks(xmpp, by, known).await.map(Some)
+        PubsubRequest::Private(requested) if requested.is(LEGACY_BOOKMARKS, "storage") => {
+            let existing = load_private(accounts, caller, requested).await?;
+            legacy_bookmarks(xmpp, caller, existing).await.map(Some)
         }
-        TopicQuestion::Private(wanted) => private(accounts, by, wanted).await.map(Some),
-        TopicQuestion::SetPrivate(content) => {
-            let PublishedItem { id, payload } = item(private_id(&content), &content);
-            let topic = PRIVATE.to_owned();
+        PubsubRequest::Private(requested) => {
+            load_private(accounts, caller, requested).await.map(Some)
+        }
+        PubsubRequest::SetPrivate(content) => {
+            let PublishedItem { id, payload } = published_item(private_id(&content), &content);
+            let topic = PRIVATE_TOPIC.to_owned();
             let item = Item { topic, id, payload };
-            let set = accounts.publish(by, item, Some(TOPIC_PRIVATE)).await;
-            set.map(|()| None).map_err(failure)
+            let result = accounts.publish(caller, item, Some(TOPIC_PRIVATE)).await;
+            result.map(|()| None).map_err(to_failure)
         }
-        TopicQuestion::Items {
-            of,
+        PubsubRequest::Items {
+            publisher,
             topic,
             ids,
             items_max,
         } => {
-            let of = user(xmpp, &of)?;
-            let items = if of == by.user && topic == ns::BOOKMARKS {
-                bookmarks(xmpp, by, &ids).await?
+            let publisher = resolve_user(xmpp, &publisher)?;
+            let items = if publisher == caller.user && topic == ns::BOOKMARKS {
+                load_bookmarks(xmpp, caller, &ids).await?
             } else {
-                items(accounts, by, &of, &topic, ids, items_max).await?
+                load_items(accounts, caller, &publisher, &topic, ids, items_max).await?
             };
             let items = items.into_iter().map(|item| item_element(ns::PUBSUB, item));
             let items = Element::new(ns::PUBSUB, "items")
                 .with("node", topic)
-                .holding_all(items);
-            Ok(Some(Element::new(ns::PUBSUB, "pubsub").holding(items)))
+                .with_children(items);
+            Ok(Some(Element::new(ns::PUBSUB, "pubsub").with_child(items)))
         }
-        TopicQuestion::Topics(address) => {
-            let of = user(xmpp, &address)?;
-            topics(accounts, by, &of, &address).await.map(Some)
+        PubsubRequest::Topics(address) => {
+            let publisher = resolve_user(xmpp, &address)?;
+            list_topics(accounts, caller, &publisher, &address)
+                .await
+                .map(Some)
         }
     }
 }
 
-async fn topics(
+async fn list_topics(
     accounts: &Accounts,
-    by: &Identity,
-    of: &UserId,
+    caller: &Identity,
+    publisher: &UserId,
     address: &str,
 ) -> Result<Element, Failure> {
-    let all = accounts.published(by, of, ReadPublished::default()).await;
-    let names = all.map_err(failure)?.topics.into_iter();
+    let all = accounts
+        .read_published(caller, publisher, ReadPublished::default())
+        .await;
+    let names = all.map_err(to_failure)?.topics.into_iter();
     let names = names.map(|topic| topic.name);
     let items = names
-        .filter(|name| !name.starts_with(OWN_PREFIX))
+        .filter(|name| !name.starts_with(INTERNAL_PREFIX))
         .map(|name| {
             Element::new(ns::DISCO_ITEMS, "item")
                 .with("jid", address)
                 .with("node", name)
         });
-    Ok(Element::new(ns::DISCO_ITEMS, "query").holding_all(items))
+    Ok(Element::new(ns::DISCO_ITEMS, "query").with_children(items))
 }
 
 /// The bookmarks that the user has published, and those of all other groups.
-async fn bookmarks(
+async fn load_bookmarks(
     xmpp: &Xmpp,
-    by: &Identity,
+    caller: &Identity,
     ids: &[String],
 ) -> Result<Vec<PublishedItem>, Failure> {
     let accounts = accounts(xmpp)?;
-    let published = items(accounts, by, &by.user, ns::BOOKMARKS, Vec::new(), 0).await;
-    let mut known = match published {
+    let published = load_items(accounts, caller, &caller.user, ns::BOOKMARKS, Vec::new(), 0).await;
+    let mut existing = match published {
         Err(("item-not-found", _)) => Vec::new(),
         published => published?,
     };
-    for (room, name) in muc::of_user(xmpp, by).await? {
-        if !known.iter().any(|item| item.id == room) {
-            known.push(muc::bookmark(room, &name, by.user.as_str()));
+    for (room, name) in muc::user_rooms(xmpp, caller).await? {
+        if !existing.iter().any(|item| item.id == room) {
+            existing.push(muc::bookmark(room, &name, caller.user.as_str()));
         }
     }
-    known.retain(|item| ids.is_empty() || ids.contains(&item.id));
-    Ok(known)
+    existing.retain(|item| ids.is_empty() || ids.contains(&item.id));
+    Ok(existing)
 }
 
 /// The namespace of bookmarks in the older format (XEP-0048).
-const OLD_BOOKMARKS: &str = "storage:bookmarks";
+const LEGACY_BOOKMARKS: &str = "storage:bookmarks";
 
 /// The same rooms in the older format.
-async fn old_bookmarks(xmpp: &Xmpp, by: &Identity, known: Element) -> Result<Element, Failure> {
-    let stored = known.children().next().cloned();
+async fn legacy_bookmarks(
+    xmpp: &Xmpp,
+    caller: &Identity,
+    existing: Element,
+) -> Result<Element, Failure> {
+    let stored = existing.children().next().cloned();
     let Some(mut storage) = stored else {
-        return Ok(known);
+        return Ok(existing);
     };
-    for (room, name) in muc::of_user(xmpp, by).await? {
-        let is_known = |it: &Element| it.attribute("jid") == Some(&*room);
-        if !storage.children().any(is_known) {
-            let conference = Element::new(OLD_BOOKMARKS, "conference")
+    for (room, name) in muc::user_rooms(xmpp, caller).await? {
+        let is_listed = |it: &Element| it.attribute("jid") == Some(&*room);
+        if !storage.children().any(is_listed) {
+            let conference = Element::new(LEGACY_BOOKMARKS, "conference")
                 .with("jid", room)
                 .with("name", name)
                 .with("autojoin", "true");
-            storage = storage.holding(conference);
+            storage = storage.with_child(conference);
         }
     }
-    Ok(Element::new(ns::PRIVATE, "query").holding(storage))
+    Ok(Element::new(ns::PRIVATE, "query").with_child(storage))
 }
 
 /// The user's private element with the name of `wanted`, which is empty if nothing is stored (XEP-0049, section 2).
-async fn private(accounts: &Accounts, by: &Identity, wanted: Element) -> Result<Element, Failure> {
-    let ids = vec![private_id(&wanted)];
-    let known = match items(accounts, by, &by.user, PRIVATE, ids, 1).await {
-        Ok(known) => known.into_iter().next(),
+async fn load_private(
+    accounts: &Accounts,
+    caller: &Identity,
+    requested: Element,
+) -> Result<Element, Failure> {
+    let ids = vec![private_id(&requested)];
+    let existing = match load_items(accounts, caller, &caller.user, PRIVATE_TOPIC, ids, 1).await {
+        Ok(existing) => existing.into_iter().next(),
         Err(("item-not-found", _)) => None,
-        Err(failed) => return Err(failed),
+        Err(error) => return Err(error),
     };
-    let known = known.and_then(|item| xml::parse(&item.payload, usize::MAX).ok());
-    Ok(Element::new(ns::PRIVATE, "query").holding(known.unwrap_or(wanted)))
+    let existing = existing.and_then(|item| xml::parse(&item.payload, usize::MAX).ok());
+    Ok(Element::new(ns::PRIVATE, "query").with_child(existing.unwrap_or(requested)))
 }
 
 async fn retract(
     accounts: &Accounts,
-    by: &Identity,
+    caller: &Identity,
     topic: String,
     item: Option<String>,
 ) -> Result<(), Failure> {
-    if profile::has_topic(&topic) {
-        return profile::retract(accounts, by, &topic).await;
+    if profile::is_profile_topic(&topic) {
+        return profile::retract(accounts, caller, &topic).await;
     }
     let item = item.unwrap_or_default();
-    accounts.retract(by, topic, item).await.map_err(failure)
+    accounts
+        .retract(caller, topic, item)
+        .await
+        .map_err(to_failure)
 }
 
 async fn set_options(
     accounts: &Accounts,
-    by: &Identity,
+    caller: &Identity,
     topic: String,
     form: &Element,
 ) -> Result<(), Failure> {
-    let known = options_of(accounts, by, &topic).await?;
-    let wanted = wanted(form, known.ok_or_else(|| no_topic(&topic))?)?;
-    if profile::has_topic(&topic) {
+    let existing = load_options(accounts, caller, &topic).await?;
+    let requested = parse_options(form, existing.ok_or_else(|| topic_not_found(&topic))?)?;
+    if profile::is_profile_topic(&topic) {
         let profile = Profile {
-            contacts_only: wanted.access() != Access::Public,
-            ..profile::own(accounts, by).await?
+            contacts_only: requested.access() != Access::Public,
+            ..profile::load_own(accounts, caller).await?
         };
-        return accounts.set_profile(by, profile).await.map_err(failure);
+        return accounts
+            .set_profile(caller, profile)
+            .await
+            .map_err(to_failure);
     }
     let item = Item {
         topic,
         ..Item::default()
     };
-    let set = accounts.publish(by, item, Some(wanted)).await;
-    set.map_err(failure)
+    let result = accounts.publish(caller, item, Some(requested)).await;
+    result.map_err(to_failure)
 }
 
 async fn publish(
     accounts: &Accounts,
-    by: &Identity,
+    caller: &Identity,
     topic: String,
     item: Option<Element>,
     options: Option<Element>,
@@ -303,28 +327,28 @@ async fn publish(
     });
     let payload = item.as_ref().and_then(|item| item.children().next());
     let response = Element::new(ns::PUBSUB, "publish").with("node", &*topic);
-    let named = id
+    let item_ack = id
         .clone()
         .map(|id| Element::new(ns::PUBSUB, "item").with("id", id));
-    let response = Element::new(ns::PUBSUB, "pubsub").holding(response.holding_all(named));
-    if profile::has_topic(&topic) {
+    let response = Element::new(ns::PUBSUB, "pubsub").with_child(response.with_children(item_ack));
+    if profile::is_profile_topic(&topic) {
         let options = options
-            .map(|form| wanted(&form, TOPIC_DEFAULT))
+            .map(|form| parse_options(&form, TOPIC_DEFAULT))
             .transpose()?;
         if let Some(payload) = payload {
-            profile::publish(accounts, by, payload, &id.unwrap_or_default(), options).await?;
+            profile::publish(accounts, caller, payload, &id.unwrap_or_default(), options).await?;
         }
         return Ok(response);
     }
     let options = match options {
         Some(form) => {
-            let known = options_of(accounts, by, &topic).await?;
-            let wanted = wanted(&form, known.unwrap_or(TOPIC_DEFAULT))?;
-            if known.is_some_and(|known| known != wanted) {
-                let why = "the topic has other options";
-                return Err((messages::PRECONDITION, why.to_owned()));
+            let existing = load_options(accounts, caller, &topic).await?;
+            let requested = parse_options(&form, existing.unwrap_or(TOPIC_DEFAULT))?;
+            if existing.is_some_and(|existing| existing != requested) {
+                let reason = "the topic has other options";
+                return Err((messages::PRECONDITION_NOT_MET, reason.to_owned()));
             }
-            Some(wanted)
+            Some(requested)
         }
         None => None,
     };
@@ -333,47 +357,59 @@ async fn publish(
         id: id.unwrap_or_default(),
         payload: payload.map(Element::to_xml).unwrap_or_default(),
     };
-    accounts.publish(by, item, options).await.map_err(failure)?;
+    accounts
+        .publish(caller, item, options)
+        .await
+        .map_err(to_failure)?;
     Ok(response)
 }
 
 /// The items of a topic that the caller may read.
-async fn items(
+async fn load_items(
     accounts: &Accounts,
-    by: &Identity,
-    of: &UserId,
+    caller: &Identity,
+    publisher: &UserId,
     topic: &str,
     ids: Vec<String>,
     items_max: u32,
 ) -> Result<Vec<PublishedItem>, Failure> {
-    if profile::has_topic(topic) {
-        return profile::items(accounts, by, of, topic, &ids).await;
+    if profile::is_profile_topic(topic) {
+        return profile::load_items(accounts, caller, publisher, topic, &ids).await;
     }
-    let wanted = ReadPublished {
+    let request = ReadPublished {
         topics: vec![topic.to_owned()],
         items: ids,
         items_max,
         ..ReadPublished::default()
     };
-    let published = accounts.published(by, of, wanted).await.map_err(failure)?;
+    let published = accounts
+        .read_published(caller, publisher, request)
+        .await
+        .map_err(to_failure)?;
     let found = published.topics.into_iter().next();
     found
         .map(|topic| topic.items)
-        .ok_or_else(|| no_topic(topic))
+        .ok_or_else(|| topic_not_found(topic))
 }
 
 /// When a user was last seen, in milliseconds since the Unix epoch; 0 if the caller may not know it.
-pub(super) async fn seen_ms(xmpp: &Xmpp, by: &Identity, address: &str) -> Result<u64, Failure> {
+pub(super) async fn last_seen_ms(
+    xmpp: &Xmpp,
+    caller: &Identity,
+    address: &str,
+) -> Result<u64, Failure> {
     let accounts = accounts(xmpp)?;
-    let of = user(xmpp, address)?;
-    Ok(profile::summary(accounts, by, &of).await?.last_seen_ms)
+    let publisher = resolve_user(xmpp, address)?;
+    Ok(profile::load_summary(accounts, caller, &publisher)
+        .await?
+        .last_seen_ms)
 }
 
 fn private_id(content: &Element) -> String {
     format!("{} {}", content.namespace(), content.name())
 }
 
-fn item(id: String, payload: &Element) -> PublishedItem {
+fn published_item(id: String, payload: &Element) -> PublishedItem {
     let payload = payload.to_xml();
     PublishedItem { id, payload }
 }
@@ -382,18 +418,21 @@ fn item_element(namespace: &'static str, item: PublishedItem) -> Element {
     let payload = xml::parse(&item.payload, usize::MAX).ok();
     Element::new(namespace, "item")
         .with("id", item.id)
-        .holding_all(payload)
+        .with_children(payload)
 }
 
-async fn options_of(
+async fn load_options(
     accounts: &Accounts,
-    by: &Identity,
+    caller: &Identity,
     topic: &str,
 ) -> Result<Option<TopicOptions>, Failure> {
-    if !profile::has_topic(topic) {
-        return accounts.topic_options(by, topic).await.map_err(failure);
+    if !profile::is_profile_topic(topic) {
+        return accounts
+            .topic_options(caller, topic)
+            .await
+            .map_err(to_failure);
     }
-    let access = if profile::own(accounts, by).await?.contacts_only {
+    let access = if profile::load_own(accounts, caller).await?.contacts_only {
         Access::Contacts
     } else {
         Access::Public
@@ -404,7 +443,7 @@ async fn options_of(
     }))
 }
 
-fn no_topic(topic: &str) -> Failure {
+fn topic_not_found(topic: &str) -> Failure {
     ("item-not-found", format!("{topic} is not there"))
 }
 
@@ -416,9 +455,9 @@ mod tests {
 
     use super::*;
 
-    fn asked(kind: &str, content: &str) -> Option<TopicQuestion> {
+    fn parse_request(kind: &str, content: &str) -> Option<PubsubRequest> {
         let text = format!("<pubsub xmlns='{kind}'>{content}</pubsub>");
-        read(&xml::parse(&text, 10_000).unwrap(), true, "ann@a")
+        parse(&xml::parse(&text, 10_000).unwrap(), true, "ann@a")
     }
 
     const OPTIONS: &str = "<publish-options><x xmlns='jabber:x:data' type='submit'>\
@@ -429,14 +468,14 @@ mod tests {
 
     /// Goal: what OMEMO and bookmarks ask for is understood, and other clients read what was set.
     #[test]
-    fn a_client_publishes_with_options() {
+    fn parses_publish_with_options() {
         let publish =
             format!("<publish node='keys'><item id='1'><a xmlns='x'/></item></publish>{OPTIONS}");
-        let Some(TopicQuestion::Publish {
+        let Some(PubsubRequest::Publish {
             topic,
             item,
             options,
-        }) = asked(ns::PUBSUB, &publish)
+        }) = parse_request(ns::PUBSUB, &publish)
         else {
             panic!("not understood");
         };
@@ -444,27 +483,33 @@ mod tests {
             (&*topic, item.unwrap().attribute("id")),
             ("keys", Some("1"))
         );
-        let options = wanted(&options.unwrap(), TOPIC_DEFAULT).unwrap();
+        let options = parse_options(&options.unwrap(), TOPIC_DEFAULT).unwrap();
         let expected = TopicOptions {
             access: Access::Public.into(),
             items_max: ITEMS_MAX,
             is_quiet: true,
         };
         assert_eq!(options, expected);
-        assert_eq!(wanted(&options_form(options), TOPIC_DEFAULT), Ok(expected));
+        assert_eq!(
+            parse_options(&options_form(options), TOPIC_DEFAULT),
+            Ok(expected)
+        );
         let hidden = "<items node='roost:notes'/>";
-        assert_eq!(asked(ns::PUBSUB, hidden), None);
+        assert_eq!(parse_request(ns::PUBSUB, hidden), None);
     }
 
     #[test]
-    fn only_the_owner_changes_topics() {
-        let ask = |namespace, content: &str| {
+    fn only_owner_can_modify_topics() {
+        let is_accepted = |namespace, content: &str| {
             let text = format!("<pubsub xmlns='{namespace}'>{content}</pubsub>");
-            read(&xml::parse(&text, 1000).unwrap(), false, "ann@a").is_some()
+            parse(&xml::parse(&text, 1000).unwrap(), false, "ann@a").is_some()
         };
-        assert!(ask(ns::PUBSUB, "<items node='keys'/>"));
-        assert!(!ask(ns::PUBSUB, "<publish node='keys'><item/></publish>"));
-        assert!(!ask(ns::PUBSUB_OWNER, "<delete node='keys'/>"));
-        assert!(!ask(ns::PUBSUB_OWNER, "<configure node='keys'/>"));
+        assert!(is_accepted(ns::PUBSUB, "<items node='keys'/>"));
+        assert!(!is_accepted(
+            ns::PUBSUB,
+            "<publish node='keys'><item/></publish>"
+        ));
+        assert!(!is_accepted(ns::PUBSUB_OWNER, "<delete node='keys'/>"));
+        assert!(!is_accepted(ns::PUBSUB_OWNER, "<configure node='keys'/>"));
     }
 }

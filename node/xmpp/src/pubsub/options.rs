@@ -7,28 +7,33 @@ use crate::context::Failure;
 use crate::data_forms;
 use crate::xml::Element;
 
-const ACCESS: &str = "pubsub#access_model";
-const MAX: &str = "pubsub#max_items";
-const LAST: &str = "pubsub#send_last_published_item";
+const ACCESS_MODEL: &str = "pubsub#access_model";
+const MAX_ITEMS_FIELD: &str = "pubsub#max_items";
+const SEND_LAST_ITEM: &str = "pubsub#send_last_published_item";
 
 /// The options that a form asks for (XEP-0060, section 16.4.4). Fields that this server does not know are ignored.
-pub(super) fn wanted(form: &Element, mut options: TopicOptions) -> Result<TopicOptions, Failure> {
+pub(super) fn parse_options(
+    form: &Element,
+    mut options: TopicOptions,
+) -> Result<TopicOptions, Failure> {
     for (name, value) in data_forms::fields(form) {
         match name {
-            ACCESS => {
+            ACCESS_MODEL => {
                 options.access = match &*value {
                     "open" => Access::Public,
                     "presence" => Access::Contacts,
                     "whitelist" => Access::Owner,
                     _ => {
-                        let why = "topics are open, for contacts, or for the owner";
-                        return Err(("not-acceptable", why.to_owned()));
+                        let reason = "topics are open, for contacts, or for the owner";
+                        return Err(("not-acceptable", reason.to_owned()));
                     }
                 }
                 .into();
             }
-            MAX => options.items_max = value.parse().unwrap_or(ITEMS_MAX).clamp(1, ITEMS_MAX),
-            LAST => options.is_quiet = value == "never",
+            MAX_ITEMS_FIELD => {
+                options.items_max = value.parse().unwrap_or(ITEMS_MAX).clamp(1, ITEMS_MAX)
+            }
+            SEND_LAST_ITEM => options.is_quiet = value == "never",
             _ => {}
         }
     }
@@ -42,7 +47,7 @@ pub(super) fn form(options: TopicOptions) -> Element {
         Access::Contacts => "presence",
         Access::Owner | Access::Unspecified => "whitelist",
     };
-    let last = if options.is_quiet {
+    let send_last = if options.is_quiet {
         "never"
     } else {
         "on_sub_and_presence"
@@ -50,9 +55,9 @@ pub(super) fn form(options: TopicOptions) -> Element {
     let items_max = options.items_max.to_string();
     let fields = [
         ("FORM_TYPE", "http://jabber.org/protocol/pubsub#node_config"),
-        (ACCESS, access),
-        (MAX, &items_max),
-        (LAST, last),
+        (ACCESS_MODEL, access),
+        (MAX_ITEMS_FIELD, &items_max),
+        (SEND_LAST_ITEM, send_last),
         ("pubsub#persist_items", "1"),
     ];
     data_forms::form("form", fields)

@@ -3,29 +3,29 @@
 use std::sync::Arc;
 
 use roost_base::types::UserId;
-use roost_client::{Answer, Kind};
+use roost_client::{Kind, SendResult};
 use roost_proto::accounts::ChangeGroupRequest;
 use roost_proto::v1::{Envelope, Reference, Relation};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::sends::of_rejection;
+use super::sends::rejection_condition;
 use super::{Outcome, Stream};
-use crate::group_messages::Room;
-use crate::messages::{Outgoing, Said};
-use crate::stream_error::End;
-use crate::transport::Wire;
+use crate::group_messages::RoomState;
+use crate::messages::{Outgoing, ParsedMessage};
+use crate::stream_error::CloseReason;
+use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{context, messages, muc, ns, relations};
 
 impl Stream {
     /// Takes a message to the room itself.
-    pub(super) async fn speak(
+    pub(super) async fn handle_groupchat(
         &mut self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         stanza: &Element,
         group: &UserId,
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         let has_body = stanza.child(ns::CLIENT, "body").is_some();
         if let Some(subject) = stanza.child(ns::CLIENT, "subject").filter(|_| !has_body) {
             let change = ChangeGroupRequest {
@@ -35,72 +35,84 @@ impl Stream {
             self.change_room(stanza, group, change);
             return Ok(());
         }
-        match self.read(wire, stanza, group).await? {
-            Said::Message(outgoing) => return self.post(stanza, group, outgoing).await,
-            Said::Displayed(id) => {
-                let (source, up_to) = self.received.place(group.as_str(), &id);
-                self.ticks.mark_read(source, up_to);
+        match self.parse_message(transport, stanza, group).await? {
+            ParsedMessage::Message(outgoing) => {
+                return self.send_to_group(stanza, group, outgoing).await;
             }
-            Said::Typing(_) | Said::Nothing => {}
+            ParsedMessage::Displayed(id) => {
+                let (source, up_to) = self.inbox.find_readable(group.as_str(), &id);
+                self.receipts.mark_read(source, up_to);
+            }
+            ParsedMessage::Typing(_) | ParsedMessage::Ignored => {}
         }
-        self.handle(async { Outcome::Done });
+        self.track_stanza(async { Outcome::Done });
         Ok(())
     }
 
     /// Takes an invitation (XEP-0045, section 7.8.2), or a message to one of the members, who gets it like any other.
-    pub(super) async fn whisper(
+    pub(super) async fn handle_invite_or_private(
         &mut self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         stanza: &Element,
         group: &UserId,
-    ) -> Result<(), End> {
-        let about = stanza.child(ns::ROOM_USER, "x");
-        if let Some(invited) = about.and_then(|about| about.child(ns::ROOM_USER, "invite")) {
-            match self.xmpp.user(invited.attribute("to").unwrap_or_default()) {
-                Ok(invited) => {
+    ) -> Result<(), CloseReason> {
+        let muc_user = stanza.child(ns::MUC_USER, "x");
+        if let Some(invitee) = muc_user.and_then(|muc_user| muc_user.child(ns::MUC_USER, "invite"))
+        {
+            match self
+                .xmpp
+                .parse_jid(invitee.attribute("to").unwrap_or_default())
+            {
+                Ok(invitee) => {
                     let change = ChangeGroupRequest {
-                        add: vec![invited.to_string()],
+                        add: vec![invitee.to_string()],
                         ..ChangeGroupRequest::default()
                     };
                     self.change_room(stanza, group, change);
                 }
-                Err(condition) => self.reject(wire, stanza, condition),
+                Err(condition) => self.reject(transport, stanza, condition),
             }
             return Ok(());
         }
         let member = stanza.attribute("to").and_then(|to| to.split_once('/'));
-        let member = member.and_then(|(_, nickname)| context::member(nickname));
+        let member = member.and_then(|(_, nickname)| context::member_from_nickname(nickname));
         if let Some(member) = member
-            && let Said::Message(outgoing) = self.read(wire, stanza, &member).await?
+            && let ParsedMessage::Message(outgoing) =
+                self.parse_message(transport, stanza, &member).await?
         {
-            return self.send(&member, outgoing).await;
+            return self.send_to_user(&member, outgoing).await;
         }
-        self.reject(wire, stanza, "bad-request");
+        self.reject(transport, stanza, "bad-request");
         Ok(())
     }
 
-    fn reject(&mut self, wire: &mut impl Wire, stanza: &Element, condition: &'static str) {
-        let failed = messages::failed(stanza, &self.received.full, condition, None);
-        self.say(wire, failed);
-        self.handle(async { Outcome::Done });
+    fn reject(
+        &mut self,
+        transport: &mut impl Transport,
+        stanza: &Element,
+        condition: &'static str,
+    ) {
+        let error = messages::stanza_error(stanza, &self.inbox.full_jid, condition, None);
+        self.send_stanza(transport, error);
+        self.track_stanza(async { Outcome::Done });
     }
 
     /// The group and the deletion that a question of a moderator asks for (XEP-0425). `None` for other questions.
-    pub(super) fn moderation(&self, iq: &Element) -> Option<(UserId, Outgoing)> {
-        let id = relations::moderated(iq)?;
-        let group = self.room(iq.attribute("to")?)?;
+    pub(super) fn parse_moderation(&self, iq: &Element) -> Option<(UserId, Outgoing)> {
+        let id = relations::moderation_target(iq)?;
+        let group = self.parse_room_jid(iq.attribute("to")?)?;
         let chat = (group.as_str(), self.identity.user.as_str());
-        let about = self
-            .received
-            .names
-            .reference(chat, Relation::Deletion, id)?;
+        let reference = self
+            .inbox
+            .message_ids
+            .resolve_reference(chat, Relation::Deletion, id)?;
         let deletion = Outgoing {
             id: Uuid::new_v4().to_string(),
             kind: Kind::Text,
             // Without an author, apps get the deletion from the room, also if their streams have forgotten the message.
-            about: Some(Reference {
+            relates_to: Some(Reference {
                 author: String::new(),
-                ..about
+                ..reference
             }),
             ..Outgoing::default()
         };
@@ -108,84 +120,95 @@ impl Stream {
     }
 
     /// Sends the message for a client's stanza to a group.
-    pub(super) async fn post(
+    pub(super) async fn send_to_group(
         &mut self,
         stanza: &Element,
         group: &UserId,
         outgoing: Outgoing,
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         let (envelope, response) = self.submit(group, outgoing).await?;
-        self.received.groups.send(group.as_str());
+        self.inbox.groups.record_send(group.as_str());
         let mut stanza = stanza.clone();
-        stanza.keep(|_| false);
-        self.handle(async move { Outcome::Posted(envelope, stanza, response.await) });
+        stanza.retain(|_| false);
+        self.track_stanza(async move { Outcome::SentToGroup(envelope, stanza, response.await) });
         Ok(())
     }
 
     /// Takes the group's answer to a message, and returns what the client gets at once.
-    pub(super) fn posted(
+    pub(super) fn handle_group_response(
         &mut self,
         mut envelope: Envelope,
         stanza: &Element,
-        response: &Answer,
+        response: &SendResult,
     ) -> Vec<Element> {
-        let (received, group) = (&mut self.received, envelope.to.clone());
+        let (inbox, group) = (&mut self.inbox, envelope.to.clone());
         if let Some(rejection) = &response.error {
-            received.groups.answer(&group, None, Instant::now());
-            let (condition, why) = (of_rejection(rejection), Some(&*rejection.message));
-            return vec![messages::failed(stanza, &received.full, condition, why)];
+            inbox.groups.record_response(&group, None, Instant::now());
+            let (condition, reason) = (rejection_condition(rejection), Some(&*rejection.message));
+            return vec![messages::stanza_error(
+                stanza,
+                &inbox.full_jid,
+                condition,
+                reason,
+            )];
         }
-        let place = response.place.unwrap_or_default();
+        let message_ref = response.message_ref.unwrap_or_default();
         let id = stanza.attribute("id").unwrap_or_default();
-        received.names.remember(&group, &envelope, place, id);
-        envelope.message_ref = Some(place.into());
-        received
+        inbox.message_ids.record(&group, &envelope, message_ref, id);
+        envelope.message_ref = Some(message_ref.into());
+        inbox
             .groups
-            .answer(&group, Some(envelope), Instant::now());
+            .record_response(&group, Some(envelope), Instant::now());
         match stanza.name() {
-            "iq" => vec![messages::answer(stanza, &received.full, None)],
+            "iq" => vec![messages::iq_result(stanza, &inbox.full_jid, None)],
             _ => Vec::new(),
         }
     }
 
     fn change_room(&mut self, stanza: &Element, group: &UserId, change: ChangeGroupRequest) {
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
         let (stanza, group) = (stanza.clone(), group.clone());
-        let full = self.received.full.clone();
-        self.handle(async move {
-            match muc::apply(&xmpp, &by, &group, change).await {
+        let full_jid = self.inbox.full_jid.clone();
+        self.track_stanza(async move {
+            match muc::change_group(&xmpp, &caller, &group, change).await {
                 Ok(()) => Outcome::Done,
-                Err(failure) => Outcome::failed(&stanza, &full, failure),
+                Err(failure) => Outcome::error(&stanza, &full_jid, failure),
             }
         });
     }
 
     /// Lets the client enter a room. Presences in a room that it has entered change nothing.
-    pub(super) fn enter(&mut self, stanza: Element) {
-        if stanza.child(ns::ROOM, "x").is_none() {
-            return self.handle(async { Outcome::Done });
+    pub(super) fn join_room(&mut self, stanza: Element) {
+        if stanza.child(ns::MUC, "x").is_none() {
+            return self.track_stanza(async { Outcome::Done });
         }
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
-        let full = self.received.full.clone();
-        self.handle(async move {
-            match muc::enter(&xmpp, &by, &stanza, &full).await {
-                Ok((group, newest, stanzas)) => Outcome::Entered(group, newest, stanzas),
-                Err(failure) => Outcome::failed(&stanza, &full, failure),
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let full_jid = self.inbox.full_jid.clone();
+        self.track_stanza(async move {
+            match muc::join(&xmpp, &caller, &stanza, &full_jid).await {
+                Ok((group, newest, stanzas)) => Outcome::Joined(group, newest, stanzas),
+                Err(failure) => Outcome::error(&stanza, &full_jid, failure),
             }
         });
     }
 
     /// Lets the client leave a room. The user stays a member.
-    pub(super) fn leave(&mut self, wire: &mut impl Wire, group: &UserId) {
-        self.received.groups.leave(group.as_str());
-        let (user, full) = (self.identity.user.as_str(), &self.received.full);
-        let left = muc::left(&self.xmpp, group.as_str(), user, full, &[muc::OWN]);
-        self.say(wire, left);
-        self.handle(async { Outcome::Done });
+    pub(super) fn leave_room(&mut self, transport: &mut impl Transport, group: &UserId) {
+        self.inbox.groups.leave(group.as_str());
+        let (user, full_jid) = (self.identity.user.as_str(), &self.inbox.full_jid);
+        let presence = muc::leave_presence(
+            &self.xmpp,
+            group.as_str(),
+            user,
+            full_jid,
+            &[muc::SELF_PRESENCE],
+        );
+        self.send_stanza(transport, presence);
+        self.track_stanza(async { Outcome::Done });
     }
 
     /// Whether the client is in a room, as it asks by a ping to itself there (XEP-0410).
-    pub(super) fn is_in(&self, group: &UserId) -> bool {
-        self.received.groups.room(group.as_str()) == Some(Room::Entered)
+    pub(super) fn is_in_room(&self, group: &UserId) -> bool {
+        self.inbox.groups.room(group.as_str()) == Some(RoomState::Joined)
     }
 }

@@ -7,132 +7,135 @@ use roost_messaging::accounts::ephemeral;
 use roost_proto::v1::{XmppIq, ephemeral_event};
 
 use super::{Outcome, Stream};
-use crate::iq::{Asks, ClusterQuestion, Question};
-use crate::roster::PeopleQuestion;
-use crate::transport::Wire;
+use crate::iq::{ClusterRequest, IqAction, IqTarget};
+use crate::roster::RosterRequest;
+use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{allowlist, iq, messages, ns, pubsub};
 
 /// Bytes of a question to another client, or of its answer. The offer of a call takes a few thousand.
-const QUERY_BYTES_MAX: usize = 16 * 1024;
+const FORWARDED_IQ_BYTES_MAX: usize = 16 * 1024;
 
 /// The id of the question what the client can do.
 const CAPABILITIES_ID: &str = "roost-capabilities";
 
 impl Stream {
-    pub(super) fn query(&mut self, wire: &mut impl Wire, iq: Element) {
+    pub(super) fn handle_iq(&mut self, transport: &mut impl Transport, iq: Element) {
         let kind = iq.attribute("type").unwrap_or_default();
-        let is_question = ["get", "set"].contains(&kind);
+        let is_request = ["get", "set"].contains(&kind);
         let to = iq.attribute("to").unwrap_or_default();
-        if let Some(group) = self.room(to).filter(|_| to.contains('/')) {
+        if let Some(group) = self.parse_room_jid(to).filter(|_| to.contains('/')) {
             let is_ping = iq.child(ns::PING, "ping").is_some();
-            let response = if is_ping && self.is_in(&group) {
-                messages::answer(&iq, &self.received.full, None)
+            let response = if is_ping && self.is_in_room(&group) {
+                messages::iq_result(&iq, &self.inbox.full_jid, None)
             } else {
-                messages::failed(&iq, &self.received.full, "not-acceptable", None)
+                messages::stanza_error(&iq, &self.inbox.full_jid, "not-acceptable", None)
             };
-            if is_question {
-                self.say(wire, response);
+            if is_request {
+                self.send_stanza(transport, response);
             }
-            return self.handle(async { Outcome::Done });
+            return self.track_stanza(async { Outcome::Done });
         }
-        if let Some((user, device)) = iq.attribute("to").and_then(|to| self.device(to)) {
-            return self.pass_on(iq, is_question, user, device);
+        if let Some((user, device)) = iq.attribute("to").and_then(|to| self.parse_device_jid(to)) {
+            return self.forward_iq(iq, is_request, user, device);
         }
-        if !is_question {
+        if !is_request {
             let id = iq.attribute("id").unwrap_or_default();
-            if !self.take_pong(id) && id == CAPABILITIES_ID {
-                self.take_capabilities(&iq);
+            if !self.handle_pong(id) && id == CAPABILITIES_ID {
+                self.handle_capabilities(&iq);
             }
-            return self.handle(async { Outcome::Done });
+            return self.track_stanza(async { Outcome::Done });
         }
-        let (own, full) = (&*self.received.own, &*self.received.full);
-        let services = [self.xmpp.rooms(), self.xmpp.uploads()];
+        let (own_jid, full_jid) = (&*self.inbox.bare_jid, &*self.inbox.full_jid);
+        let services = [self.xmpp.muc_domain(), self.xmpp.upload_domain()];
         let [rooms, uploads] = &services;
-        let whom = match iq.attribute("to") {
-            Some(to) if to == self.xmpp.domain() => Asks::Server(&services),
+        let target = match iq.attribute("to") {
+            Some(to) if to == self.xmpp.domain() => IqTarget::Server(&services),
             Some(to) if to == uploads => {
-                Asks::Uploads(self.xmpp.gate.context.settings().media.file_bytes_max)
+                IqTarget::Uploads(self.xmpp.services.context.settings().media.file_bytes_max)
             }
-            Some(to) if to == rooms => Asks::Rooms,
-            Some(to) if self.room(to).is_some() => Asks::Room(to),
-            Some(to) if to != own && to != full => Asks::Other(to),
-            _ => Asks::Account,
+            Some(to) if to == rooms => IqTarget::Rooms,
+            Some(to) if self.parse_room_jid(to).is_some() => IqTarget::Room(to),
+            Some(to) if to != own_jid && to != full_jid => IqTarget::Other(to),
+            _ => IqTarget::Account,
         };
-        let asked = iq.children().next();
-        let is_ping = asked.is_some_and(|asked| asked.is(ns::PING, "ping"));
-        let asked = asked.and_then(|asked| iq::read(asked, kind, whom, own));
-        let response = match asked {
-            Some(Question::Answer(content)) => messages::answer(&iq, full, content),
-            Some(Question::Carbons(on)) => {
-                self.received.has_carbons = on;
-                messages::answer(&iq, &self.received.full, None)
+        let request = iq.children().next();
+        let is_ping = request.is_some_and(|request| request.is(ns::PING, "ping"));
+        let request = request.and_then(|request| iq::parse(request, kind, target, own_jid));
+        let response = match request {
+            Some(IqAction::Respond(content)) => messages::iq_result(&iq, full_jid, content),
+            Some(IqAction::Carbons(enabled)) => {
+                self.inbox.has_carbons = enabled;
+                messages::iq_result(&iq, &self.inbox.full_jid, None)
             }
-            None => messages::failed(&iq, full, "service-unavailable", None),
-            Some(Question::Cluster(asked)) => return self.ask_cluster(iq, asked),
+            None => messages::stanza_error(&iq, full_jid, "service-unavailable", None),
+            Some(IqAction::Cluster(request)) => return self.query_cluster(iq, request),
         };
         if is_ping {
-            self.pong(wire, response)
+            self.send_pong(transport, response)
         } else {
-            self.say(wire, response)
+            self.send_stanza(transport, response)
         }
-        self.handle(async { Outcome::Done });
+        self.track_stanza(async { Outcome::Done });
     }
 
     /// Carries out a question that the cluster answers.
-    fn ask_cluster(&mut self, iq: Element, asked: ClusterQuestion) {
-        self.received.sees_blocks |= asked == ClusterQuestion::People(PeopleQuestion::Blocked);
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
-        let full = self.received.full.clone();
-        self.questions += 1;
-        self.handle(async move {
-            let response = match iq::answer(&xmpp, &by, asked).await {
-                Ok(content) => messages::answer(&iq, &full, content),
-                Err((condition, why)) => messages::failed(&iq, &full, condition, Some(&why)),
+    fn query_cluster(&mut self, iq: Element, request: ClusterRequest) {
+        self.inbox.wants_block_pushes |= request == ClusterRequest::Roster(RosterRequest::Blocked);
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let full_jid = self.inbox.full_jid.clone();
+        self.cluster_requests += 1;
+        self.track_stanza(async move {
+            let response = match iq::handle(&xmpp, &caller, request).await {
+                Ok(content) => messages::iq_result(&iq, &full_jid, content),
+                Err((condition, reason)) => {
+                    messages::stanza_error(&iq, &full_jid, condition, Some(&reason))
+                }
             };
-            Outcome::OfCluster(response)
+            Outcome::ClusterResponse(response)
         });
     }
 
     /// The group with this address.
-    pub(super) fn room(&self, address: &str) -> Option<UserId> {
-        let group = self.xmpp.user(address).ok();
+    pub(super) fn parse_room_jid(&self, address: &str) -> Option<UserId> {
+        let group = self.xmpp.parse_jid(address).ok();
         group.filter(|group| UserId::is_group(group.as_str()))
     }
 
     /// The device with this address, if it is another one.
-    fn device(&self, address: &str) -> Option<(UserId, u32)> {
+    fn parse_device_jid(&self, address: &str) -> Option<(UserId, u32)> {
         let (_, resource) = address.split_once('/')?;
-        if address == self.received.full {
+        if address == self.inbox.full_jid {
             return None;
         }
-        let user = self.xmpp.user(address).ok()?;
+        let user = self.xmpp.parse_jid(address).ok()?;
         Some((user, resource.parse().ok()?))
     }
 
     /// Passes a question or an answer on to a device (RFC 6121, section 8.5.3).
-    fn pass_on(&mut self, iq: Element, is_question: bool, user: UserId, device: u32) {
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
-        let full = self.received.full.clone();
-        self.handle(async move {
+    fn forward_iq(&mut self, iq: Element, is_request: bool, user: UserId, device: u32) {
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let full_jid = self.inbox.full_jid.clone();
+        self.track_stanza(async move {
             let stanza = iq.to_xml();
-            let fits = stanza.len() <= QUERY_BYTES_MAX && iq.children().all(allowlist::in_query);
+            let is_allowed = stanza.len() <= FORWARDED_IQ_BYTES_MAX
+                && iq.children().all(allowlist::is_allowed_in_iq);
             let bytes = stanza.len();
-            let query = ephemeral_event::Event::Iq(XmppIq {
+            let event = ephemeral_event::Event::Iq(XmppIq {
                 to_device: device,
                 stanza,
-                is_response: !is_question,
+                is_response: !is_request,
             });
-            let passed = match xmpp.gate.sessions() {
-                Ok(sessions) if fits && sessions.may_signal(&by, bytes) => {
-                    let said = ephemeral::request(&by, user.to_string(), Some(query), false);
-                    ephemeral::send(&sessions.router, said).await
+            let forwarded = match xmpp.services.sessions() {
+                Ok(sessions) if is_allowed && sessions.admit_ephemeral_event(&caller, bytes) => {
+                    let request = ephemeral::request(&caller, user.to_string(), Some(event), false);
+                    ephemeral::send(&sessions.router, request).await
                 }
                 _ => 0,
             };
-            if passed == 0 && is_question {
-                let failed = messages::failed(&iq, &full, "service-unavailable", None);
-                Outcome::Answer(vec![failed])
+            if forwarded == 0 && is_request {
+                let error = messages::stanza_error(&iq, &full_jid, "service-unavailable", None);
+                Outcome::Respond(vec![error])
             } else {
                 Outcome::Done
             }
@@ -140,32 +143,36 @@ impl Stream {
     }
 
     /// Asks the client what it can do, if its presence says that this has changed (XEP-0115).
-    pub(super) fn ask_capabilities(&mut self, wire: &mut impl Wire, presence: &Element) {
-        let Some(known) = presence.child(ns::CAPABILITIES, "c") else {
+    pub(super) fn request_capabilities(
+        &mut self,
+        transport: &mut impl Transport,
+        presence: &Element,
+    ) {
+        let Some(caps) = presence.child(ns::CAPABILITIES, "c") else {
             return;
         };
-        let part = |name| known.attribute(name).unwrap_or_default();
-        let node = format!("{}#{}", part("node"), part("ver"));
+        let attribute = |name| caps.attribute(name).unwrap_or_default();
+        let node = format!("{}#{}", attribute("node"), attribute("ver"));
         if node == self.capabilities {
             return;
         }
-        let about = Element::new(ns::DISCO_INFO, "query").with("node", &*node);
-        let question = Element::new(ns::CLIENT, "iq")
+        let disco_info = Element::new(ns::DISCO_INFO, "query").with("node", &*node);
+        let request = Element::new(ns::CLIENT, "iq")
             .with("type", "get")
             .with("id", CAPABILITIES_ID)
-            .with("from", &*self.received.own)
-            .with("to", &*self.received.full);
+            .with("from", &*self.inbox.bare_jid)
+            .with("to", &*self.inbox.full_jid);
         self.capabilities = node;
-        self.say(wire, question.holding(about));
+        self.send_stanza(transport, request.with_child(disco_info));
     }
 
-    fn take_capabilities(&mut self, response: &Element) {
-        let about = response.child(ns::DISCO_INFO, "query");
-        let interests = about.map(pubsub::interests).unwrap_or_default();
+    fn handle_capabilities(&mut self, response: &Element) {
+        let disco_info = response.child(ns::DISCO_INFO, "query");
+        let interests = disco_info.map(pubsub::parse_interests).unwrap_or_default();
         let is_first = self.interests.is_empty() && !interests.is_empty();
         self.interests = interests.into();
         if is_first {
-            self.read_all_newest();
+            self.fetch_all_latest_items();
         }
     }
 }

@@ -18,11 +18,11 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _};
-pub(super) use resumption::Resumable;
+pub(super) use resumption::ResumableStreams;
 use roost_base::types::UserId;
 use roost_client::{
-    Answer, AttachOptions, Client, Code, Credentials, Cursor, Error, Incoming, Options, Presence,
-    ServerError,
+    AttachOptions, Client, Code, Credentials, Cursor, Error, Incoming, Options, Presence,
+    SendResult, ServerError,
 };
 use roost_cluster::listener::Connection;
 use roost_messaging::accounts::Identity;
@@ -32,33 +32,33 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::{Failure, Xmpp, normal};
-use crate::group_messages::Due;
-use crate::inbox::{Change, Received};
+use crate::context::{Failure, Xmpp, normalize_jid};
+use crate::group_messages::GroupMessage;
+use crate::inbox::{ContactChange, Inbox};
 use crate::login::Login;
-use crate::pending_stanzas::{OPEN_MAX, Stanzas};
-use crate::receipts::{Message, Ticks};
-use crate::stream_error::End;
-use crate::transport::Wire;
+use crate::pending_stanzas::{PENDING_STANZAS_MAX, PendingStanzas};
+use crate::receipts::{ReceiptTracker, SentMessage};
+use crate::stream_error::CloseReason;
+use crate::transport::Transport;
 use crate::unacked::Unacked;
 use crate::xml::{Element, Item};
 use crate::{inbox, messages, ns};
 
 /// Questions to the cluster that wait for their answers, which may hold pictures.
-const QUESTIONS_MAX: usize = 8;
+const CLUSTER_REQUESTS_MAX: usize = 8;
 
 /// Entries that the client may have unacknowledged.
 const WINDOW_ENTRIES: u32 = 256;
 
 /// Answers to pings that wait for the entries before them, and how long they wait.
 const PONGS_MAX: usize = 16;
-const PONG_WITHIN: Duration = Duration::from_secs(10);
+const PONG_DELAY: Duration = Duration::from_secs(10);
 
 /// Time limit for open stanzas when the stream waits for all of them.
-const REST_WITHIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The client library's own pings are not needed within a process.
-const PING_AFTER: Duration = Duration::from_secs(60 * 60);
+const PING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Begins the device's session within this process. The token is cancelled once the session is
 /// attached to its shard's leader, or has ended.
@@ -66,10 +66,11 @@ fn connect(
     xmpp: &Xmpp,
     login: &Login,
     connection: &Connection,
-) -> Result<(Client, CancellationToken), End> {
+) -> Result<(Client, CancellationToken), CloseReason> {
     const FRAMES: usize = 16;
-    let sessions = xmpp.gate.sessions();
-    let sessions = sessions.map_err(|error| End::error("system-shutdown", error.message))?;
+    let sessions = xmpp.services.sessions();
+    let sessions =
+        sessions.map_err(|error| CloseReason::error("system-shutdown", error.message))?;
     let credentials = Credentials {
         user: login.identity.user.to_string(),
         device: login.identity.device,
@@ -81,11 +82,11 @@ fn connect(
         ..AttachOptions::default()
     };
     let options = Options {
-        software: "XMPP".to_owned(),
-        pending_max: OPEN_MAX,
-        conversation_pending_max: OPEN_MAX,
-        ping_after: PING_AFTER,
-        silence_max: 2 * PING_AFTER,
+        user_agent: "XMPP".to_owned(),
+        pending_max: PENDING_STANZAS_MAX,
+        conversation_pending_max: PENDING_STANZAS_MAX,
+        ping_interval: PING_INTERVAL,
+        idle_timeout: 2 * PING_INTERVAL,
         ..Options::new(Vec::new(), credentials).attach(attach).watch()
     };
     let (outbound, frames) = mpsc::channel::<Box<ClientFrame>>(FRAMES);
@@ -93,26 +94,28 @@ fn connect(
         ReceiverStream::new(frames).map(|frame| Ok(*frame)),
         connection.clone(),
     );
-    let attaching = CancellationToken::new();
-    let mut guard = Some(attaching.clone().drop_guard());
+    let attach_done = CancellationToken::new();
+    let mut guard = Some(attach_done.clone().drop_guard());
     let inbound = inbound.inspect(move |frame| {
         if matches!(frame.frame, Some(server_frame::Frame::Watching(_))) {
             drop(guard.take());
         }
     });
     let client = Client::connect_once(options, outbound, inbound);
-    Ok((client.map_err(|error| of_client(&error))?, attaching))
+    Ok((client.map_err(|error| close_reason(&error))?, attach_done))
 }
 
 /// Why the stream of an ended client ends.
-fn of_client(error: &Error) -> End {
+fn close_reason(error: &Error) -> CloseReason {
     let condition = match error {
         Error::Displaced => "conflict",
         Error::Unauthenticated(_) => "not-authorized",
-        Error::Ended(ServerError { code, .. }) if *code != Code::Unavailable => "policy-violation",
+        Error::SessionTerminated(ServerError { code, .. }) if *code != Code::Unavailable => {
+            "policy-violation"
+        }
         _ => "system-shutdown",
     };
-    End::error(condition, error.to_string())
+    CloseReason::error(condition, error.to_string())
 }
 
 /// What became of a stanza from the client.
@@ -120,27 +123,32 @@ enum Outcome {
     /// Nothing more is to do.
     Done,
     /// The cluster's answer to a message.
-    Sent(Envelope, Message, Result<Answer, Error>),
+    Sent(Envelope, SentMessage, Result<SendResult, Error>),
     /// The client gets these stanzas.
-    Answer(Vec<Element>),
+    Respond(Vec<Element>),
     /// The cluster's answer to a question.
-    OfCluster(Element),
+    ClusterResponse(Element),
     /// The cluster's answer to a message to a group, which the client gets back. The element is the client's stanza, without content.
-    Posted(Envelope, Element, Result<Answer, Error>),
+    SentToGroup(Envelope, Element, Result<SendResult, Error>),
     /// The client has entered the room of this group, whose newest message had this place, and gets these stanzas.
-    Entered(UserId, u64, Vec<Element>),
+    Joined(UserId, u64, Vec<Element>),
     /// The client is here: it gets the open questions of other people, and the stream goes on with the notes of the last one.
-    Began {
-        questions: Vec<Element>,
-        ticks: String,
-        names: String,
+    InitialPresence {
+        subscription_requests: Vec<Element>,
+        receipts_note: String,
+        ids_note: String,
     },
 }
 
 impl Outcome {
     /// The client at the address `to` gets an error for its stanza.
-    fn failed(stanza: &Element, to: &str, (condition, why): Failure) -> Self {
-        Self::Answer(vec![messages::failed(stanza, to, condition, Some(&why))])
+    fn error(stanza: &Element, to: &str, (condition, reason): Failure) -> Self {
+        Self::Respond(vec![messages::stanza_error(
+            stanza,
+            to,
+            condition,
+            Some(&reason),
+        )])
     }
 }
 
@@ -148,46 +156,46 @@ impl Outcome {
 struct Resumption {
     id: String,
     /// Cancelled when the client does so.
-    wanted: CancellationToken,
+    requested: CancellationToken,
 }
 
 pub(super) struct Stream {
     xmpp: Arc<Xmpp>,
     /// The node's streams that can be resumed.
-    resumable: Arc<Resumable>,
+    resumable: Arc<ResumableStreams>,
     client: Arc<Client>,
     /// Cancelled once signals can reach the session.
-    attaching: CancellationToken,
+    attach_done: CancellationToken,
     identity: Identity,
-    received: Received,
+    inbox: Inbox,
     /// What other people see.
     presence: Presence,
     /// Whether the client wants messages now.
-    is_present: bool,
+    is_available: bool,
     /// Whether the client has shown itself before on this stream.
-    has_begun: bool,
+    has_sent_presence: bool,
     /// The newest entry of the queue when the stream began, and the last one that has come.
-    newest: Cursor,
-    arrived: Cursor,
+    backlog_end: Cursor,
+    last_received: Cursor,
     /// Answers to pings that wait for the entries up to `newest`, until this time.
-    pongs: Vec<Element>,
-    pongs_until: Option<Instant>,
+    deferred_pongs: Vec<Element>,
+    pong_deadline: Option<Instant>,
     /// Held presences while the client is inactive (XEP-0352), the newest of each device.
-    held: Option<BTreeMap<String, Element>>,
+    held_presences: Option<BTreeMap<String, Element>>,
     /// What the client says that it can do (XEP-0115), and the topics that it wants to hear of.
     capabilities: String,
     interests: Arc<[String]>,
     /// What others have published, on its way to the client.
-    news: SelectAll<BoxStream<'static, Element>>,
-    stanzas: Stanzas<Outcome>,
+    pubsub_events: SelectAll<BoxStream<'static, Element>>,
+    pending: PendingStanzas<Outcome>,
     /// Stanzas among them that ask the cluster.
-    questions: usize,
-    ticks: Ticks,
+    cluster_requests: usize,
+    receipts: ReceiptTracker,
     unacked: Unacked,
     resumption: Option<Resumption>,
-    heard_at: Instant,
+    last_read_at: Instant,
     /// When the client was asked to answer. `None` once it has answered.
-    asked_at: Option<Instant>,
+    ack_requested_at: Option<Instant>,
     /// Bytes of stanzas since the last request for an acknowledgement, and ahead of that request.
     bytes_since_request: usize,
     bytes_before_request: usize,
@@ -197,109 +205,112 @@ impl Stream {
     /// Begins the stream of a client that has logged in.
     pub(super) fn open(
         xmpp: &Arc<Xmpp>,
-        resumable: &Arc<Resumable>,
+        resumable: &Arc<ResumableStreams>,
         login: Login,
         connection: &Connection,
-    ) -> Result<Box<Self>, End> {
-        let (client, attaching) = connect(xmpp, &login, connection)?;
+    ) -> Result<Box<Self>, CloseReason> {
+        let (client, attach_done) = connect(xmpp, &login, connection)?;
         let client = Arc::new(client);
         Ok(Box::new(Self {
-            received: Received::new(Arc::clone(xmpp), &login.identity, login.cursor),
+            inbox: Inbox::new(Arc::clone(xmpp), &login.identity, login.cursor),
             xmpp: Arc::clone(xmpp),
             resumable: Arc::clone(resumable),
             identity: login.identity,
             presence: Presence::default(),
-            is_present: false,
-            has_begun: false,
-            newest: login.newest,
-            arrived: login.cursor,
-            pongs: Vec::new(),
-            pongs_until: None,
-            held: None,
+            is_available: false,
+            has_sent_presence: false,
+            backlog_end: login.newest,
+            last_received: login.cursor,
+            deferred_pongs: Vec::new(),
+            pong_deadline: None,
+            held_presences: None,
             capabilities: String::new(),
             interests: Arc::default(),
-            news: SelectAll::new(),
-            stanzas: Stanzas::new(),
-            questions: 0,
-            ticks: Ticks::new(Arc::clone(&client)),
+            pubsub_events: SelectAll::new(),
+            pending: PendingStanzas::new(),
+            cluster_requests: 0,
+            receipts: ReceiptTracker::new(Arc::clone(&client)),
             client,
-            attaching,
+            attach_done,
             unacked: Unacked::default(),
             resumption: None,
-            heard_at: Instant::now(),
-            asked_at: None,
+            last_read_at: Instant::now(),
+            ack_requested_at: None,
             bytes_since_request: 0,
             bytes_before_request: 0,
         }))
     }
 
     /// Serves a connection until it ends.
-    pub(super) async fn serve(&mut self, wire: &mut impl Wire) -> End {
+    pub(super) async fn serve(&mut self, transport: &mut impl Transport) -> CloseReason {
         let client = Arc::clone(&self.client);
         let (mut entries, mut receipts) = (client.entries(), client.receipts());
-        let mut signals = client.signals();
+        let mut ephemeral_events = client.ephemeral_events();
         let mut ended = pin!(client.ended());
         loop {
-            if let Err(end) = self.deliver_due(wire).await {
-                return end;
+            if let Err(reason) = self.deliver_due(transport).await {
+                return reason;
             }
             // Without room, the client's response is what lets this loop continue.
-            if (self.unacked.is_due() || !self.has_room(wire)) && self.asked_at.is_none() {
-                self.ask(wire);
+            if (self.unacked.should_request_ack() || !self.has_capacity(transport))
+                && self.ack_requested_at.is_none()
+            {
+                self.request_ack(transport);
             }
-            let has_room = self.has_room(wire);
-            let reads = self.stanzas.has_room() && self.questions < QUESTIONS_MAX;
-            let wakes_at = self.wakes_at(has_room);
+            let has_capacity = self.has_capacity(transport);
+            let should_read =
+                self.pending.has_capacity() && self.cluster_requests < CLUSTER_REQUESTS_MAX;
+            let deadline = self.next_deadline(has_capacity);
             let resumption = self.resumption.as_ref();
-            let wanted = resumption.map(|resumption| resumption.wanted.clone());
+            let resume_requested = resumption.map(|resumption| resumption.requested.clone());
             tokio::select! {
-                item = wire.next(reads) => {
-                    self.heard_at = Instant::now();
-                    let taken = match item {
-                        Ok(Item::Element(element)) => self.take(wire, element).await,
+                item = transport.next(should_read) => {
+                    self.last_read_at = Instant::now();
+                    let result = match item {
+                        Ok(Item::Element(element)) => self.handle_element(transport, element).await,
                         Ok(Item::TooLarge(stanza)) => {
-                            self.reject_large(wire, &stanza);
+                            self.reject_oversized(transport, &stanza);
                             Ok(())
                         }
-                        Ok(Item::End) => Err(End::Closed),
-                        Ok(Item::Header(_)) => Err(End::error("not-well-formed", "a header within a stream")),
-                        Err(broken) => Err(broken.into()),
+                        Ok(Item::End) => Err(CloseReason::Closed),
+                        Ok(Item::Header(_)) => Err(CloseReason::error("not-well-formed", "a header within a stream")),
+                        Err(read_error) => Err(read_error.into()),
                     };
-                    if let Err(end) = taken {
-                        return end;
+                    if let Err(reason) = result {
+                        return reason;
                     }
                 }
-                Some(handled) = self.stanzas.next() => if let Err(end) = self.progress(wire, handled) {
-                    return end;
+                Some(completed) = self.pending.next() => if let Err(reason) = self.process_completed(transport, completed) {
+                    return reason;
                 },
-                Some(tick) = self.ticks.next() => self.ticked(wire, tick),
+                Some(update) = self.receipts.next() => self.handle_status_update(transport, update),
                 // An entry may be about a message of an earlier stream.
-                Some(incoming) = entries.next(), if has_room && self.is_present && self.received.names.is_restored() => {
-                    self.arrived = incoming.cursor();
-                    self.unacked.entry(self.arrived);
-                    if let Some(incoming) = self.received.groups.take(incoming, Instant::now())
-                        && let Err(end) = self.deliver(wire, &incoming).await
+                Some(incoming) = entries.next(), if has_capacity && self.is_available && self.inbox.message_ids.is_restored() => {
+                    self.last_received = incoming.cursor();
+                    self.unacked.record_entry(self.last_received);
+                    if let Some(incoming) = self.inbox.groups.push(incoming, Instant::now())
+                        && let Err(reason) = self.deliver(transport, &incoming).await
                     {
-                        return end;
+                        return reason;
                     }
                 }
-                Some(signal) = signals.next() => if self.is_present && self.has_room_for_signals(wire) {
-                    self.signal(wire, signal);
+                Some(ephemeral) = ephemeral_events.next() => if self.is_available && self.has_ephemeral_capacity(transport) {
+                    self.handle_ephemeral_event(transport, ephemeral);
                 },
-                Some(event) = self.news.next(), if has_room => {
-                    let event = event.with("to", &*self.received.full);
-                    self.say(wire, event);
+                Some(event) = self.pubsub_events.next(), if has_capacity => {
+                    let event = event.with("to", &*self.inbox.full_jid);
+                    self.send_stanza(transport, event);
                 }
                 Some(receipt) = receipts.next() => {
                     if let Ok(receipt) = receipt {
                         self.client.ack_receipts(receipt.revision);
                     }
                 }
-                error = &mut ended => return of_client(&error),
+                error = &mut ended => return close_reason(&error),
                 // The client has given up this connection.
-                () = cancelled(wanted.as_ref()) => return End::Lost,
-                () = sleep_until(wakes_at) => if let Err(end) = self.wake(wire) {
-                    return end;
+                () = cancelled(resume_requested.as_ref()) => return CloseReason::ConnectionLost,
+                () = sleep_until(deadline) => if let Err(reason) = self.handle_deadline(transport) {
+                    return reason;
                 },
             }
         }
@@ -307,35 +318,38 @@ impl Stream {
 
     /// Keeps the stream for its client after the connection broke, or closes it if it cannot be resumed. Not in the connection's
     /// task, whose place is free from now on.
-    pub(super) fn lose(mut self: Box<Self>) {
-        tokio::spawn(self.write_notes());
+    pub(super) fn detach(mut self: Box<Self>) {
+        tokio::spawn(self.save_notes());
         let resumable = Arc::clone(&self.resumable);
         let resumption = self.resumption.as_ref();
         let resumption = resumption.filter(|_| self.unacked.can_resume());
         let id = resumption.map(|resumption| resumption.id.clone());
         tokio::spawn(async move {
             match id {
-                Some(id) => resumable.keep(&id, self).await,
+                Some(id) => resumable.park(&id, self).await,
                 None => self.close().await,
             }
         });
     }
 
     /// Handles what the client has sent so far. A stanza that takes longer than [`REST_WITHIN`] stays open.
-    pub(super) async fn handle_rest(&mut self, wire: &mut impl Wire) -> Result<(), End> {
-        let handling = async {
-            while let Some(handled) = self.stanzas.next().await {
-                self.progress(wire, handled)?;
+    pub(super) async fn drain_pending(
+        &mut self,
+        transport: &mut impl Transport,
+    ) -> Result<(), CloseReason> {
+        let drain = async {
+            while let Some(completed) = self.pending.next().await {
+                self.process_completed(transport, completed)?;
             }
             Ok(())
         };
-        timeout(REST_WITHIN, handling).await.unwrap_or(Ok(()))
+        timeout(DRAIN_TIMEOUT, drain).await.unwrap_or(Ok(()))
     }
 
     /// Ends the device's session. What the client has acknowledged is still committed.
     pub(super) async fn close(self: Box<Self>) {
         if let Some(resumption) = &self.resumption {
-            self.resumable.forget(&resumption.id);
+            self.resumable.unregister(&resumption.id);
         }
         let client = Arc::clone(&self.client);
         // The rest of the stream uses the client, too.
@@ -346,30 +360,34 @@ impl Stream {
     }
 
     /// Sends a stanza. Other elements are not counted, and are put on the wire directly.
-    fn say(&mut self, wire: &mut impl Wire, stanza: Element) {
-        self.bytes_since_request += wire.put(&stanza);
+    fn send_stanza(&mut self, transport: &mut impl Transport, stanza: Element) {
+        self.bytes_since_request += transport.write_element(&stanza);
         self.unacked.sent(stanza);
     }
 
-    async fn take(&mut self, wire: &mut impl Wire, mut element: Element) -> Result<(), End> {
-        element.change("to", normal);
+    async fn handle_element(
+        &mut self,
+        transport: &mut impl Transport,
+        mut element: Element,
+    ) -> Result<(), CloseReason> {
+        element.map_attribute("to", normalize_jid);
         match (element.namespace(), element.name()) {
-            (ns::CLIENT, "message") => self.message(wire, &element).await,
-            (ns::CLIENT, "iq") => match self.moderation(&element) {
-                Some((group, deletion)) => self.post(&element, &group, deletion).await,
+            (ns::CLIENT, "message") => self.handle_message(transport, &element).await,
+            (ns::CLIENT, "iq") => match self.parse_moderation(&element) {
+                Some((group, deletion)) => self.send_to_group(&element, &group, deletion).await,
                 None => {
-                    self.query(wire, element);
+                    self.handle_iq(transport, element);
                     Ok(())
                 }
             },
-            (ns::CLIENT, "presence") => self.presence(wire, element).await,
-            (ns::ACKS, name) => self.stream_management(wire, name, &element),
+            (ns::CLIENT, "presence") => self.handle_presence(transport, element).await,
+            (ns::SM, name) => self.handle_stream_management(transport, name, &element),
             (ns::CLIENT, _) => {
-                let why = "a stanza is a message, a presence or an iq";
-                Err(End::error("unsupported-stanza-type", why))
+                let reason = "a stanza is a message, a presence or an iq";
+                Err(CloseReason::error("unsupported-stanza-type", reason))
             }
             (ns::CLIENT_STATE, state) => {
-                self.set_active(wire, state == "active");
+                self.set_active(transport, state == "active");
                 Ok(())
             }
             // Hints that this server does not know.
@@ -378,147 +396,155 @@ impl Stream {
     }
 
     /// Answers a stanza that is too large to be read. The client stays connected.
-    fn reject_large(&mut self, wire: &mut impl Wire, stanza: &Element) {
+    fn reject_oversized(&mut self, transport: &mut impl Transport, stanza: &Element) {
         if stanza.namespace() != ns::CLIENT {
             return;
         }
         if !matches!(stanza.attribute("type"), Some("error" | "result")) {
             let bytes_max = self.xmpp.stanza_bytes_max();
-            let why = format!("a stanza has at most {bytes_max} bytes");
-            let full = &self.received.full;
-            let failed = messages::failed(stanza, full, "not-acceptable", Some(&why));
-            self.say(wire, failed);
+            let reason = format!("a stanza has at most {bytes_max} bytes");
+            let full_jid = &self.inbox.full_jid;
+            let error = messages::stanza_error(stanza, full_jid, "not-acceptable", Some(&reason));
+            self.send_stanza(transport, error);
         }
-        self.handle(async { Outcome::Done });
+        self.track_stanza(async { Outcome::Done });
     }
 
     /// Counts a stanza once it and everything before it has an outcome.
-    fn handle(&mut self, outcome: impl Future<Output = Outcome> + Send + 'static) {
-        self.stanzas.push(outcome);
+    fn track_stanza(&mut self, outcome: impl Future<Output = Outcome> + Send + 'static) {
+        self.pending.push(outcome);
     }
 
     /// Takes all stanzas that are handled by now. The client learns their number without asking, because it shows the first tick
     /// then.
-    fn progress(&mut self, wire: &mut impl Wire, first: (u64, Outcome)) -> Result<(), End> {
+    fn process_completed(
+        &mut self,
+        transport: &mut impl Transport,
+        first: (u64, Outcome),
+    ) -> Result<(), CloseReason> {
         let (mut next, mut result) = (Some(first), Ok(()));
-        while let Some(handled) = next {
-            result = self.handled(wire, handled);
+        while let Some(completed) = next {
+            result = self.apply_outcome(transport, completed);
             next = match result {
-                Ok(()) => self.stanzas.next().now_or_never().flatten(),
+                Ok(()) => self.pending.next().now_or_never().flatten(),
                 Err(_) => None,
             };
         }
         if self.unacked.is_enabled() {
-            self.tell_count(wire);
+            self.send_ack(transport);
         }
         result
     }
 
     /// Fails, without counting the stanza, if the cluster has not answered a message. No later stanza may be counted then.
-    fn handled(
+    fn apply_outcome(
         &mut self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         (number, outcome): (u64, Outcome),
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         let responses = match outcome {
-            Outcome::Sent(_, _, Err(error)) | Outcome::Posted(_, _, Err(error)) => {
-                return Err(of_client(&error));
+            Outcome::Sent(_, _, Err(error)) | Outcome::SentToGroup(_, _, Err(error)) => {
+                return Err(close_reason(&error));
             }
             Outcome::Sent(envelope, message, Ok(response)) => {
-                self.sent(&envelope, message, &response)
+                self.handle_send_response(&envelope, message, &response)
             }
-            Outcome::Posted(envelope, stanza, Ok(response)) => {
-                self.posted(envelope, &stanza, &response)
+            Outcome::SentToGroup(envelope, stanza, Ok(response)) => {
+                self.handle_group_response(envelope, &stanza, &response)
             }
-            Outcome::Entered(group, newest, stanzas) => {
-                self.received.groups.enter(group.as_str(), newest);
+            Outcome::Joined(group, newest, stanzas) => {
+                self.inbox.groups.join(group.as_str(), newest);
                 stanzas
             }
-            Outcome::Answer(stanzas) => stanzas,
-            Outcome::OfCluster(response) => {
-                self.questions -= 1;
+            Outcome::Respond(stanzas) => stanzas,
+            Outcome::ClusterResponse(response) => {
+                self.cluster_requests -= 1;
                 vec![response]
             }
-            Outcome::Began {
-                questions,
-                ticks,
-                names,
+            Outcome::InitialPresence {
+                subscription_requests,
+                receipts_note,
+                ids_note,
             } => {
-                self.ticks.restore(&ticks);
-                self.received.names.restore(&names);
-                questions
+                self.receipts.restore(&receipts_note);
+                self.inbox.message_ids.restore(&ids_note);
+                subscription_requests
             }
             Outcome::Done => Vec::new(),
         };
-        self.stanzas.settle(number);
+        self.pending.settle(number);
         for response in responses {
-            self.say(wire, response);
+            self.send_stanza(transport, response);
         }
         Ok(())
     }
 
     /// Whether the queue had entries at the begin of the stream that have not come yet.
-    fn is_behind(&self) -> bool {
-        self.is_present && self.arrived < self.newest
+    fn has_backlog(&self) -> bool {
+        self.is_available && self.last_received < self.backlog_end
     }
 
     /// Answers a ping after the entries that waited when it came. Some apps take a call that comes after the first answer for a new one.
-    fn pong(&mut self, wire: &mut impl Wire, response: Element) {
-        if self.is_behind() && self.pongs.len() < PONGS_MAX {
-            let until = Instant::now() + PONG_WITHIN;
-            self.pongs_until.get_or_insert(until);
-            return self.pongs.push(response);
+    fn send_pong(&mut self, transport: &mut impl Transport, response: Element) {
+        if self.has_backlog() && self.deferred_pongs.len() < PONGS_MAX {
+            let deadline = Instant::now() + PONG_DELAY;
+            self.pong_deadline.get_or_insert(deadline);
+            return self.deferred_pongs.push(response);
         }
-        self.say(wire, response);
+        self.send_stanza(transport, response);
     }
 
     /// Delivers what has waited for its turn.
-    async fn deliver_due(&mut self, wire: &mut impl Wire) -> Result<(), End> {
+    async fn deliver_due(&mut self, transport: &mut impl Transport) -> Result<(), CloseReason> {
         let now = Instant::now();
-        while self.has_room(wire)
-            && let Some(due) = self.received.groups.next(now, self.is_behind())
+        while self.has_capacity(transport)
+            && let Some(due) = self.inbox.groups.pop_ready(now, self.has_backlog())
         {
             match due {
-                Due::Entry(incoming) => self.deliver(wire, &incoming).await?,
-                Due::Own(posted) => {
-                    if let Some(stanza) = self.received.posted(&posted) {
-                        self.say(wire, stanza);
+                GroupMessage::Entry(incoming) => self.deliver(transport, &incoming).await?,
+                GroupMessage::Own(posted) => {
+                    if let Some(stanza) = self.inbox.own_group_message(&posted) {
+                        self.send_stanza(transport, stanza);
                     }
                 }
             }
         }
-        let is_late = self.pongs_until.is_some_and(|until| until <= now);
-        if is_late || !self.is_behind() {
-            self.pongs_until = None;
-            for response in std::mem::take(&mut self.pongs) {
-                self.say(wire, response);
+        let is_expired = self.pong_deadline.is_some_and(|deadline| deadline <= now);
+        if is_expired || !self.has_backlog() {
+            self.pong_deadline = None;
+            for response in std::mem::take(&mut self.deferred_pongs) {
+                self.send_stanza(transport, response);
             }
         }
         Ok(())
     }
 
-    async fn deliver(&mut self, wire: &mut impl Wire, incoming: &Incoming) -> Result<(), End> {
-        let stanzas = self.received.stanzas(incoming);
+    async fn deliver(
+        &mut self,
+        transport: &mut impl Transport,
+        incoming: &Incoming,
+    ) -> Result<(), CloseReason> {
+        let stanzas = self.inbox.stanzas(incoming);
         let has_stanza = !stanzas.is_empty();
         for stanza in stanzas {
-            self.say(wire, stanza);
+            self.send_stanza(transport, stanza);
         }
-        self.unacked.delivered(incoming.cursor(), has_stanza);
+        self.unacked.record_delivered(incoming.cursor(), has_stanza);
         // An entry without a stanza may need no acknowledgement of the client.
         if let Some(cursor) = self.unacked.ack(0) {
             self.client.ack(cursor);
         }
-        let (person, shown) = match inbox::change(incoming) {
-            Some(Change::Allowed(contact)) => {
-                self.read_newest(vec![contact.clone()]);
+        let (user, presence) = match inbox::contact_change(incoming) {
+            Some(ContactChange::Allowed(contact)) => {
+                self.fetch_latest_items(vec![contact.clone()]);
                 (contact, self.presence.clone())
             }
-            Some(Change::Blocked(person, true)) => (person, Presence::default()),
-            Some(Change::Blocked(person, false)) => (person, self.presence.clone()),
+            Some(ContactChange::Blocked(user, true)) => (user, Presence::default()),
+            Some(ContactChange::Blocked(user, false)) => (user, self.presence.clone()),
             None => return Ok(()),
         };
-        let asked = self.client.ask_presence(person, shown).await;
-        asked.map_err(|error| of_client(&error))
+        let result = self.client.probe_presence(user, presence).await;
+        result.map_err(|error| close_reason(&error))
     }
 }
 

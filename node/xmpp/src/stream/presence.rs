@@ -10,154 +10,162 @@ use roost_client::{EphemeralEvent, Presence, Subscription, ephemeral_event};
 use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
 use tokio::time::timeout;
 
-use super::{Outcome, Stream, of_client};
-use crate::stream_error::End;
-use crate::transport::Wire;
+use super::{Outcome, Stream, close_reason};
+use crate::stream_error::CloseReason;
+use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{context, inbox, ns, pubsub, roster};
 
 /// Presences that are held for a client. Further ones are lost.
-const HELD_MAX: usize = 4096;
+const HELD_PRESENCES_MAX: usize = 4096;
 
 /// News that are being read. Further ones are lost.
-const NEWS_MAX: usize = 64;
+const PUBSUB_FETCHES_MAX: usize = 64;
 
 /// People whose newest publications are read at the same time.
-const READ_AT_ONCE: usize = 4;
+const FETCH_CONCURRENCY: usize = 4;
 
 /// Time limit for a client's presence to wait until its session is attached.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Stream {
     /// Takes a presence of the client: its own, or a word about who sees whose presence.
-    pub(super) async fn presence(
+    pub(super) async fn handle_presence(
         &mut self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         stanza: Element,
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         let (to, kind) = (stanza.attribute("to"), stanza.attribute("type"));
-        if let Some(group) = to.and_then(|to| self.room(to)) {
+        if let Some(group) = to.and_then(|to| self.parse_room_jid(to)) {
             match kind {
-                Some("unavailable") => self.leave(wire, &group),
-                _ => self.enter(stanza),
+                Some("unavailable") => self.leave_room(transport, &group),
+                _ => self.join_room(stanza),
             }
             return Ok(());
         }
-        let step = match kind {
+        let action = match kind {
             Some("subscribe") => Subscription::Subscribe,
             Some("subscribed") => Subscription::Subscribed,
             Some("unsubscribe") => Subscription::Unsubscribe,
             Some("unsubscribed") => Subscription::Unsubscribed,
             None | Some("unavailable") if to.is_none() => {
-                return self.show(wire, &stanza, kind.is_none()).await;
+                return self
+                    .broadcast_presence(transport, &stanza, kind.is_none())
+                    .await;
             }
             _ => {
-                self.handle(async { Outcome::Done });
+                self.track_stanza(async { Outcome::Done });
                 return Ok(());
             }
         };
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
-        let full = self.received.full.clone();
-        self.handle(async move {
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let full_jid = self.inbox.full_jid.clone();
+        self.track_stanza(async move {
             let to = stanza.attribute("to").unwrap_or_default();
-            match roster::subscribe(&xmpp, &by, to, step).await {
+            match roster::subscribe(&xmpp, &caller, to, action).await {
                 Ok(()) => Outcome::Done,
-                Err(failure) => Outcome::failed(&stanza, &full, failure),
+                Err(failure) => Outcome::error(&stanza, &full_jid, failure),
             }
         });
         Ok(())
     }
 
     /// Shows other people that the user is there, or has left.
-    async fn show(
+    async fn broadcast_presence(
         &mut self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         stanza: &Element,
         online: bool,
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         let was_online = self.presence.online;
-        self.is_present = false;
+        self.is_available = false;
         self.presence = Presence::default();
         if online {
             // Queries to the device fail until its session is attached. While its shard has no
             // leader, the stream continues without that.
-            let _ = timeout(ATTACH_TIMEOUT, self.attaching.cancelled()).await;
+            let _ = timeout(ATTACH_TIMEOUT, self.attach_done.cancelled()).await;
             let priority = stanza.child(ns::CLIENT, "priority").map(Element::text);
             let priority = priority.and_then(|priority| priority.trim().parse::<i8>().ok());
-            self.is_present = priority.unwrap_or_default() >= 0;
-            self.presence = inbox::presence(stanza);
+            self.is_available = priority.unwrap_or_default() >= 0;
+            self.presence = inbox::parse_presence(stanza);
             // A client learns by its own presence that the server knows it (RFC 6121, section 4.2.2).
-            let full = &self.received.full;
-            let own = inbox::shown(&self.presence, full, full);
-            self.say(wire, own);
-            self.ask_capabilities(wire, stanza);
+            let full_jid = &self.inbox.full_jid;
+            let echo = inbox::presence_stanza(&self.presence, full_jid, full_jid);
+            self.send_stanza(transport, echo);
+            self.request_capabilities(transport, stanza);
         }
-        let shown = self.client.set_presence(self.presence.clone()).await;
-        shown.map_err(|error| of_client(&error))?;
+        let result = self.client.set_presence(self.presence.clone()).await;
+        result.map_err(|error| close_reason(&error))?;
         if !online || was_online {
-            self.handle(async { Outcome::Done });
+            self.track_stanza(async { Outcome::Done });
             return Ok(());
         }
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
-        let is_first = !std::mem::replace(&mut self.has_begun, true);
-        self.handle(async move {
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let is_first = !std::mem::replace(&mut self.has_sent_presence, true);
+        self.track_stanza(async move {
             let accounts = context::accounts(&xmpp).ok().filter(|_| is_first);
-            let (ticks, names) = match accounts {
+            let (receipts_note, ids_note) = match accounts {
                 Some(accounts) => tokio::join!(
-                    accounts.note(&by, DEVICE_NOTES),
-                    accounts.note(&by, DEVICE_NAMES)
+                    accounts.device_note(&caller, DEVICE_NOTES),
+                    accounts.device_note(&caller, DEVICE_NAMES)
                 ),
                 None => (Ok(String::new()), Ok(String::new())),
             };
-            Outcome::Began {
-                questions: roster::open_questions(&xmpp, &by).await,
-                ticks: ticks.unwrap_or_default(),
-                names: names.unwrap_or_default(),
+            Outcome::InitialPresence {
+                subscription_requests: roster::pending_subscription_requests(&xmpp, &caller).await,
+                receipts_note: receipts_note.unwrap_or_default(),
+                ids_note: ids_note.unwrap_or_default(),
             }
         });
         Ok(())
     }
 
     /// Takes a signal of another person, or of another device of the user.
-    pub(super) fn signal(&mut self, wire: &mut impl Wire, said: EphemeralEvent) {
-        let from = self.xmpp.address(&said.from);
-        let device = self.xmpp.device_address(&said.from, said.device);
-        let full = &*self.received.full;
-        let stanza = match said.event {
+    pub(super) fn handle_ephemeral_event(
+        &mut self,
+        transport: &mut impl Transport,
+        event: EphemeralEvent,
+    ) {
+        let from = self.xmpp.address(&event.from);
+        let device = self.xmpp.device_address(&event.from, event.device);
+        let full_jid = &*self.inbox.full_jid;
+        let stanza = match event.event {
             Some(ephemeral_event::Event::Presence(presence)) => {
-                let stanza = inbox::shown(&presence, &device, full);
-                return self.show_other(wire, stanza);
+                let stanza = inbox::presence_stanza(&presence, &device, full_jid);
+                return self.forward_presence(transport, stanza);
             }
             // While the client is inactive, presences wait, and typing is left out.
-            Some(ephemeral_event::Event::Typing(typing)) => self.held.is_none().then(|| {
-                let state = if typing { "composing" } else { "paused" };
-                Element::new(ns::CLIENT, "message")
-                    .with("type", "chat")
-                    .with("from", from)
-                    .with("to", full)
-                    .holding(Element::new(ns::CHAT_STATES, state))
-            }),
-            Some(ephemeral_event::Event::Iq(query)) => {
-                inbox::query(&query.stanza, &device, full, self.xmpp.stanza_bytes_max())
+            Some(ephemeral_event::Event::Typing(typing)) => {
+                self.held_presences.is_none().then(|| {
+                    let state = if typing { "composing" } else { "paused" };
+                    Element::new(ns::CLIENT, "message")
+                        .with("type", "chat")
+                        .with("from", from)
+                        .with("to", full_jid)
+                        .with_child(Element::new(ns::CHAT_STATES, state))
+                })
             }
-            Some(ephemeral_event::Event::Pubsub(news)) => {
-                if let Ok(of) = UserId::parse(&said.from) {
-                    self.read_news(of, news);
+            Some(ephemeral_event::Event::Iq(iq)) => {
+                inbox::relayed_iq(&iq.stanza, &device, full_jid, self.xmpp.stanza_bytes_max())
+            }
+            Some(ephemeral_event::Event::Pubsub(pubsub_event)) => {
+                if let Ok(publisher) = UserId::parse(&event.from) {
+                    self.fetch_pubsub_event(publisher, pubsub_event);
                 }
                 None
             }
             None => None,
         };
         if let Some(stanza) = stanza {
-            self.say(wire, stanza);
+            self.send_stanza(transport, stanza);
         }
     }
 
     /// Passes on the presence of another device. It waits while the client is inactive, so that a phone need not wake up for it.
-    fn show_other(&mut self, wire: &mut impl Wire, presence: Element) {
-        match &mut self.held {
-            None => self.say(wire, presence),
-            Some(held) if held.len() < HELD_MAX => {
+    fn forward_presence(&mut self, transport: &mut impl Transport, presence: Element) {
+        match &mut self.held_presences {
+            None => self.send_stanza(transport, presence),
+            Some(held) if held.len() < HELD_PRESENCES_MAX => {
                 let from = presence.attribute("from").unwrap_or_default().to_owned();
                 held.insert(from, presence);
             }
@@ -166,79 +174,92 @@ impl Stream {
     }
 
     /// Notes whether the client is active (XEP-0352).
-    pub(super) fn set_active(&mut self, wire: &mut impl Wire, is_active: bool) {
+    pub(super) fn set_active(&mut self, transport: &mut impl Transport, is_active: bool) {
         if !is_active {
-            self.held.get_or_insert_default();
+            self.held_presences.get_or_insert_default();
             return;
         }
-        for presence in self.held.take().into_iter().flat_map(BTreeMap::into_values) {
-            self.say(wire, presence);
+        for presence in self
+            .held_presences
+            .take()
+            .into_iter()
+            .flat_map(BTreeMap::into_values)
+        {
+            self.send_stanza(transport, presence);
         }
     }
 
     /// Reads what somebody has just published, if the client wants to hear of it.
-    fn read_news(&mut self, of: UserId, news: roost_proto::v1::PubsubEvent) {
-        let is_profile = news.topic == roost_messaging::accounts::pubsub::PROFILE;
-        let is_wanted = is_profile || self.interests.contains(&news.topic);
-        if !is_wanted || self.interests.is_empty() || self.news.len() >= NEWS_MAX {
+    fn fetch_pubsub_event(&mut self, publisher: UserId, event: roost_proto::v1::PubsubEvent) {
+        let is_profile = event.topic == roost_messaging::accounts::pubsub::PROFILE_TOPIC;
+        let is_relevant = is_profile || self.interests.contains(&event.topic);
+        if !is_relevant
+            || self.interests.is_empty()
+            || self.pubsub_events.len() >= PUBSUB_FETCHES_MAX
+        {
             return;
         }
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
         let interests = Arc::clone(&self.interests);
-        let read = async move { pubsub::news(&xmpp, &by, &of, news, &interests).await };
-        let events = stream::once(read).flat_map(stream::iter);
-        self.news.push(events.boxed());
+        let fetch = async move {
+            pubsub::translate_event(&xmpp, &caller, &publisher, event, &interests).await
+        };
+        let events = stream::once(fetch).flat_map(stream::iter);
+        self.pubsub_events.push(events.boxed());
     }
 
     /// Reads the newest items that the user and all contacts have published, because the client may have missed them.
-    pub(super) fn read_all_newest(&mut self) {
-        if self.news.len() >= NEWS_MAX {
+    pub(super) fn fetch_all_latest_items(&mut self) {
+        if self.pubsub_events.len() >= PUBSUB_FETCHES_MAX {
             return;
         }
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
         let interests = Arc::clone(&self.interests);
-        let people = async move {
+        let users = async move {
             let contacts = match context::accounts(&xmpp) {
-                Ok(accounts) => accounts.list_contacts(&by).await.unwrap_or_default(),
+                Ok(accounts) => accounts.list_contacts(&caller).await.unwrap_or_default(),
                 Err(_) => return Vec::new(),
             };
-            let seen = contacts
+            let subscribed = contacts
                 .contacts
                 .into_iter()
                 .filter(|contact| contact.is_subscribed);
-            let people = seen.map(|contact| contact.user);
-            std::iter::once(by.user.to_string()).chain(people).collect()
+            let users = subscribed.map(|contact| contact.user);
+            std::iter::once(caller.user.to_string())
+                .chain(users)
+                .collect()
         };
-        let people = stream::once(people).flat_map(stream::iter);
-        self.news.push(self.newest_of(people, interests));
+        let users = stream::once(users).flat_map(stream::iter);
+        self.pubsub_events
+            .push(self.latest_items_stream(users, interests));
     }
 
     /// The same for these people.
-    pub(super) fn read_newest(&mut self, people: Vec<String>) {
-        if !self.interests.is_empty() && self.news.len() < NEWS_MAX {
+    pub(super) fn fetch_latest_items(&mut self, users: Vec<String>) {
+        if !self.interests.is_empty() && self.pubsub_events.len() < PUBSUB_FETCHES_MAX {
             let interests = Arc::clone(&self.interests);
-            let newest = self.newest_of(stream::iter(people), interests);
-            self.news.push(newest);
+            let latest = self.latest_items_stream(stream::iter(users), interests);
+            self.pubsub_events.push(latest);
         }
     }
 
-    fn newest_of(
+    fn latest_items_stream(
         &self,
-        people: impl futures::Stream<Item = String> + Send + 'static,
+        users: impl futures::Stream<Item = String> + Send + 'static,
         interests: Arc<[String]>,
     ) -> stream::BoxStream<'static, Element> {
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
-        let newest = people.map(move |person| {
-            let (xmpp, by) = (Arc::clone(&xmpp), by.clone());
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let latest = users.map(move |user| {
+            let (xmpp, caller) = (Arc::clone(&xmpp), caller.clone());
             let interests = Arc::clone(&interests);
             async move {
-                match UserId::parse(&person) {
-                    Ok(person) => pubsub::newest(&xmpp, &by, &person, &interests).await,
+                match UserId::parse(&user) {
+                    Ok(user) => pubsub::latest_item_events(&xmpp, &caller, &user, &interests).await,
                     Err(_) => Vec::new(),
                 }
             }
         });
-        let events = newest.buffer_unordered(READ_AT_ONCE);
+        let events = latest.buffer_unordered(FETCH_CONCURRENCY);
         events.flat_map(stream::iter).boxed()
     }
 }

@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 use super::Stream;
 
 /// How long a stream without a connection waits for its client.
-pub(super) const RESUME_WITHIN: Duration = Duration::from_secs(5 * 60);
+pub(super) const RESUME_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The resumable streams by their ids. Each has a session of the node, whose number is bounded.
 #[derive(Default)]
-pub(crate) struct Resumable {
+pub(crate) struct ResumableStreams {
     streams: Mutex<HashMap<String, Registration>>,
     /// Notified when a stream has left its connection.
-    left: Notify,
+    detached: Notify,
 }
 
 /// A stream that its client may resume.
@@ -32,48 +32,48 @@ struct Registration {
     user: UserId,
     device: u32,
     /// Cancelled when the client wants to resume the stream.
-    wanted: CancellationToken,
+    resume_requested: CancellationToken,
     /// `None` while a connection has it.
     stream: Option<Box<Stream>>,
 }
 
-impl Resumable {
+impl ResumableStreams {
     /// Lets the client of a stream resume it later. Returns what is cancelled then.
-    pub(super) fn register(&self, id: &str, by: &Identity) -> CancellationToken {
-        let wanted = CancellationToken::new();
+    pub(super) fn register(&self, id: &str, caller: &Identity) -> CancellationToken {
+        let resume_requested = CancellationToken::new();
         let registration = Registration {
-            user: by.user.clone(),
-            device: by.device,
-            wanted: wanted.clone(),
+            user: caller.user.clone(),
+            device: caller.device,
+            resume_requested: resume_requested.clone(),
             stream: None,
         };
         self.streams.lock().insert(id.to_owned(), registration);
-        wanted
+        resume_requested
     }
 
     /// The client cannot resume the stream any more.
-    pub(super) fn forget(&self, id: &str) {
+    pub(super) fn unregister(&self, id: &str) {
         self.streams.lock().remove(id);
-        self.left.notify_waiters();
+        self.detached.notify_waiters();
     }
 
     /// Keeps a registered stream until its client comes back, its session ends, or it has waited too long.
-    pub(super) async fn keep(&self, id: &str, stream: Box<Stream>) {
-        let (client, wanted) = (Arc::clone(&stream.client), CancellationToken::new());
+    pub(super) async fn park(&self, id: &str, stream: Box<Stream>) {
+        let (client, resume_requested) = (Arc::clone(&stream.client), CancellationToken::new());
         if let Some(registration) = self.streams.lock().get_mut(id) {
-            registration.wanted = wanted.clone();
+            registration.resume_requested = resume_requested.clone();
             registration.stream = Some(stream);
         }
-        self.left.notify_waiters();
+        self.detached.notify_waiters();
         tokio::select! {
-            () = wanted.cancelled() => return,
+            () = resume_requested.cancelled() => return,
             _ = client.ended() => {}
-            () = sleep(RESUME_WITHIN) => {}
+            () = sleep(RESUME_TIMEOUT) => {}
         }
         drop(client);
-        let kept = {
+        let parked = {
             let mut streams = self.streams.lock();
-            if wanted.is_cancelled() {
+            if resume_requested.is_cancelled() {
                 None
             } else {
                 streams
@@ -81,28 +81,28 @@ impl Resumable {
                     .and_then(|registration| registration.stream)
             }
         };
-        if let Some(stream) = kept {
+        if let Some(stream) = parked {
             stream.close().await;
         }
     }
 
     /// Takes a stream of this device, if necessary from its connection.
-    pub(crate) async fn take(&self, id: &str, by: &Identity) -> Option<Box<Stream>> {
+    pub(crate) async fn take(&self, id: &str, caller: &Identity) -> Option<Box<Stream>> {
         loop {
             // Registered before the look, so that no notification is missed.
-            let left = self.left.notified();
+            let detached = self.detached.notified();
             {
                 let mut streams = self.streams.lock();
                 let registration = streams.get(id)?;
-                if registration.user != by.user || registration.device != by.device {
+                if registration.user != caller.user || registration.device != caller.device {
                     return None;
                 }
-                registration.wanted.cancel();
+                registration.resume_requested.cancel();
                 if registration.stream.is_some() {
                     return streams.remove(id)?.stream;
                 }
             }
-            left.await;
+            detached.await;
         }
     }
 }

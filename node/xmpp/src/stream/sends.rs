@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::join;
 use roost_base::types::UserId;
-use roost_client::{Answer, Code, SendHandle, SendOptions, ServerError, Status};
+use roost_client::{Code, SendHandle, SendOptions, SendResult, ServerError, Status};
 use roost_proto::v1::Envelope;
 use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
 
-use super::{Outcome, Stream, of_client};
-use crate::messages::{Outgoing, Said};
-use crate::receipts::{Message, Tick};
-use crate::stream_error::End;
-use crate::transport::Wire;
+use super::{Outcome, Stream, close_reason};
+use crate::messages::{Outgoing, ParsedMessage};
+use crate::receipts::{SentMessage, StatusUpdate};
+use crate::stream_error::CloseReason;
+use crate::transport::Transport;
 use crate::xml::Element;
 use crate::{context, http_upload, messages, ns, relations};
 
@@ -22,13 +22,13 @@ use crate::{context, http_upload, messages, ns, relations};
 const CALL_TTL: Duration = Duration::from_secs(2 * 60);
 
 impl Stream {
-    pub(super) async fn message(
+    pub(super) async fn handle_message(
         &mut self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         stanza: &Element,
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         let to = match stanza.attribute("to") {
-            Some(to) => self.xmpp.user(to),
+            Some(to) => self.xmpp.parse_jid(to),
             None => Ok(self.identity.user.clone()),
         };
         let rejected = match (to, stanza.attribute("type")) {
@@ -36,68 +36,78 @@ impl Stream {
             (Err(condition), _) => Some(condition),
             (Ok(group), kind) if UserId::is_group(group.as_str()) => {
                 return match kind {
-                    Some("groupchat") => self.speak(wire, stanza, &group).await,
-                    _ => self.whisper(wire, stanza, &group).await,
+                    Some("groupchat") => self.handle_groupchat(transport, stanza, &group).await,
+                    _ => {
+                        self.handle_invite_or_private(transport, stanza, &group)
+                            .await
+                    }
                 };
             }
             (Ok(_), Some("groupchat")) => Some("service-unavailable"),
-            (Ok(to), _) => match self.read(wire, stanza, &to).await? {
-                Said::Message(message) => return self.send(&to, message).await,
-                Said::Displayed(id) => {
-                    let (source, up_to) = self.received.place(to.as_str(), &id);
-                    self.ticks.mark_read(source, up_to);
+            (Ok(to), _) => match self.parse_message(transport, stanza, &to).await? {
+                ParsedMessage::Message(message) => return self.send_to_user(&to, message).await,
+                ParsedMessage::Displayed(id) => {
+                    let (source, up_to) = self.inbox.find_readable(to.as_str(), &id);
+                    self.receipts.mark_read(source, up_to);
                     None
                 }
-                Said::Typing(typing) => {
-                    let told = self.client.set_typing(to.as_str(), typing).await;
-                    told.map_err(|error| of_client(&error))?;
+                ParsedMessage::Typing(typing) => {
+                    let result = self.client.set_typing(to.as_str(), typing).await;
+                    result.map_err(|error| close_reason(&error))?;
                     None
                 }
-                Said::Nothing => None,
+                ParsedMessage::Ignored => None,
             },
         };
         if let Some(condition) = rejected {
-            let failed = messages::failed(stanza, &self.received.full, condition, None);
-            self.say(wire, failed);
+            let response = messages::stanza_error(stanza, &self.inbox.full_jid, condition, None);
+            self.send_stanza(transport, response);
         }
-        self.handle(async { Outcome::Done });
+        self.track_stanza(async { Outcome::Done });
         Ok(())
     }
 
     /// Reads a message to a user or group, with the earlier message that it names and the file that it links to.
-    pub(super) async fn read(
+    pub(super) async fn parse_message(
         &mut self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         stanza: &Element,
         to: &UserId,
-    ) -> Result<Said, End> {
-        let named = relations::named(stanza);
-        let about = |stream: &Self| {
-            let (relation, id) = named?;
+    ) -> Result<ParsedMessage, CloseReason> {
+        let relation_target = relations::parse_relation(stanza);
+        let resolve = |stream: &Self| {
+            let (relation, id) = relation_target?;
             let chat = (to.as_str(), stream.identity.user.as_str());
-            stream.received.names.reference(chat, relation, id)
+            stream
+                .inbox
+                .message_ids
+                .resolve_reference(chat, relation, id)
         };
-        if named.is_some() && about(self).is_none() {
+        if relation_target.is_some() && resolve(self).is_none() {
             // The earlier message may be on its way, and gets its place with the cluster's answer.
-            self.handle_rest(wire).await?;
+            self.drain_pending(transport).await?;
         }
-        Ok(match messages::read(stanza, about(self)) {
-            Said::Message(message) => Said::Message(
-                http_upload::attach(&self.xmpp, &self.identity, to, stanza, message).await,
+        Ok(match messages::parse(stanza, resolve(self)) {
+            ParsedMessage::Message(message) => ParsedMessage::Message(
+                http_upload::attach_file(&self.xmpp, &self.identity, to, stanza, message).await,
             ),
-            said => said,
+            other => other,
         })
     }
 
-    pub(super) async fn send(&mut self, to: &UserId, outgoing: Outgoing) -> Result<(), End> {
-        let message = Message {
+    pub(super) async fn send_to_user(
+        &mut self,
+        to: &UserId,
+        outgoing: Outgoing,
+    ) -> Result<(), CloseReason> {
+        let message = SentMessage {
             to: to.to_string(),
             stanza_id: outgoing.stanza_id.clone(),
             wants_receipt: outgoing.wants_receipt,
             wants_marker: outgoing.wants_marker,
         };
         let (envelope, response) = self.submit(to, outgoing).await?;
-        self.handle(async move { Outcome::Sent(envelope, message, response.await) });
+        self.track_stanza(async move { Outcome::Sent(envelope, message, response.await) });
         Ok(())
     }
 
@@ -106,12 +116,12 @@ impl Stream {
         &mut self,
         to: &UserId,
         outgoing: Outgoing,
-    ) -> Result<(Envelope, SendHandle), End> {
+    ) -> Result<(Envelope, SendHandle), CloseReason> {
         let is_call = outgoing.is_call && !UserId::is_group(to.as_str());
         let options = SendOptions {
             urgent: is_call,
             ttl: is_call.then_some(CALL_TTL),
-            about: outgoing.about.clone(),
+            relates_to: outgoing.relates_to.clone(),
             ..SendOptions::default().id(&*outgoing.id).kind(outgoing.kind)
         };
         let envelope = Envelope {
@@ -120,92 +130,112 @@ impl Stream {
             device: self.identity.device,
             kind: outgoing.kind.into(),
             body: outgoing.body.into(),
-            sent_at_ms: (self.xmpp.gate.context.wall)(),
+            sent_at_ms: (self.xmpp.services.context.wall_clock)(),
             to: to.to_string(),
-            relates_to: outgoing.about.map(Box::new),
+            relates_to: outgoing.relates_to.map(Box::new),
             ..Envelope::default()
         };
         // Does not wait for long: as many messages may be unanswered as stanzas.
         let sending = self
             .client
             .send(to.as_str(), envelope.body.clone(), options);
-        let response = sending.await.map_err(|error| of_client(&error))?;
+        let response = sending.await.map_err(|error| close_reason(&error))?;
         Ok((envelope, response))
     }
 
     /// Takes the cluster's answer to a message to a user, and returns what the client gets.
-    pub(super) fn sent(
+    pub(super) fn handle_send_response(
         &mut self,
         envelope: &Envelope,
-        message: Message,
-        response: &Answer,
+        message: SentMessage,
+        response: &SendResult,
     ) -> Vec<Element> {
         if let Some(rejection) = &response.error {
-            return vec![self.failed(&message, of_rejection(rejection), &rejection.message)];
+            return vec![self.message_error(
+                &message,
+                rejection_condition(rejection),
+                &rejection.message,
+            )];
         }
-        let (names, place) = (&mut self.received.names, response.place.unwrap_or_default());
-        names.remember(&message.to, envelope, place, &message.stanza_id);
-        self.ticks.follow(message, response, false);
+        let (ids, message_ref) = (
+            &mut self.inbox.message_ids,
+            response.message_ref.unwrap_or_default(),
+        );
+        ids.record(&message.to, envelope, message_ref, &message.stanza_id);
+        self.receipts.track(message, response, false);
         Vec::new()
     }
 
-    fn failed(&self, message: &Message, condition: &'static str, why: &str) -> Element {
+    fn message_error(
+        &self,
+        message: &SentMessage,
+        condition: &'static str,
+        reason: &str,
+    ) -> Element {
         let stanza = Element::new(ns::CLIENT, "message")
             .with("id", &*message.stanza_id)
             .with("to", self.xmpp.address(&message.to));
-        messages::failed(&stanza, &self.received.full, condition, Some(why))
+        messages::stanza_error(&stanza, &self.inbox.full_jid, condition, Some(reason))
     }
 
-    pub(super) fn ticked(&mut self, wire: &mut impl Wire, tick: Tick) {
-        let Tick {
+    pub(super) fn handle_status_update(
+        &mut self,
+        transport: &mut impl Transport,
+        update: StatusUpdate,
+    ) {
+        let StatusUpdate {
             message,
             awaited,
-            answer: response,
-            open,
-        } = tick;
+            response,
+            pending,
+        } = update;
         if response.status == Status::Expired {
-            let why = "the message has expired before it was delivered";
-            let failed = self.failed(&message, "remote-server-timeout", why);
-            return self.say(wire, failed);
+            let reason = "the message has expired before it was delivered";
+            let error = self.message_error(&message, "remote-server-timeout", reason);
+            return self.send_stanza(transport, error);
         }
-        let before = self.unacked.last();
+        let before = self.unacked.last_sent();
         let from = self.xmpp.address(&message.to);
-        let mut tell = |element| {
-            let addresses = (&*from, &*self.received.full);
-            let tick = messages::tick(element, &message.stanza_id, addresses);
-            self.say(wire, tick);
+        let mut send_receipt = |element| {
+            let addresses = (&*from, &*self.inbox.full_jid);
+            let update = messages::receipt(element, &message.stanza_id, addresses);
+            self.send_stanza(transport, update);
         };
         if awaited == Status::Delivered && message.wants_receipt {
-            tell((ns::RECEIPTS, "received"));
+            send_receipt((ns::RECEIPTS, "received"));
         }
         match response.status {
-            Status::Read if message.wants_marker => tell((ns::MARKERS, "displayed")),
-            Status::Delivered => self.ticks.follow(message, &response, true),
+            Status::Read if message.wants_marker => send_receipt((ns::MARKERS, "displayed")),
+            Status::Delivered => self.receipts.track(message, &response, true),
             _ => {}
         }
-        if self.unacked.is_enabled() && self.unacked.last() > before {
-            self.ticks.keep(self.unacked.last(), open);
+        if self.unacked.is_enabled() && self.unacked.last_sent() > before {
+            self.receipts
+                .retain_until_acked(self.unacked.last_sent(), pending);
         }
     }
 
     /// Writes down for the device's next stream which messages wait for their ticks, and the names of the newest ones.
-    pub(crate) fn write_notes(&mut self) -> impl Future<Output = ()> + Send + use<> {
-        let (ticks, names) = (self.ticks.note(), self.received.names.note());
-        let ticks = self.write_note(DEVICE_NOTES, ticks);
-        join(ticks, self.write_note(DEVICE_NAMES, names)).map(drop)
+    pub(crate) fn save_notes(&mut self) -> impl Future<Output = ()> + Send + use<> {
+        let (receipts, ids_note) = (
+            self.receipts.take_note(),
+            self.inbox.message_ids.take_note(),
+        );
+        let receipts = self.save_note(DEVICE_NOTES, receipts);
+        join(receipts, self.save_note(DEVICE_NAMES, ids_note)).map(drop)
     }
 
     /// Replaces the device's note of a topic. `None`: it has not changed.
-    pub(super) fn write_note(
+    pub(super) fn save_note(
         &self,
         topic: &'static str,
         note: Option<String>,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let (xmpp, by) = (Arc::clone(&self.xmpp), self.identity.clone());
+        let (xmpp, caller) = (Arc::clone(&self.xmpp), self.identity.clone());
         async move {
             if let Some(note) = note
                 && let Ok(accounts) = context::accounts(&xmpp)
-                && let Err(error) = accounts.set_note(&by, topic, note).await
+                && let Err(error) = accounts.set_device_note(&caller, topic, note).await
             {
                 tracing::debug!(topic, error = error.message, "a note is lost");
             }
@@ -214,7 +244,7 @@ impl Stream {
 }
 
 /// The condition for the sender of a rejected message (RFC 6120, section 8.3.3).
-pub(super) fn of_rejection(rejection: &ServerError) -> &'static str {
+pub(super) fn rejection_condition(rejection: &ServerError) -> &'static str {
     match rejection.code {
         Code::NotFound => "item-not-found",
         Code::Forbidden => "forbidden",

@@ -7,94 +7,97 @@ use roost_state::shard::{DEVICE_NAMES, DEVICE_NOTES};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::resumption::RESUME_WITHIN;
+use super::resumption::RESUME_TIMEOUT;
 use super::{Outcome, Resumption, Stream};
 use crate::ns;
-use crate::stream_error::End;
-use crate::transport::Wire;
+use crate::stream_error::CloseReason;
+use crate::transport::Transport;
 use crate::xml::Element;
 
 /// A client that was silent for this long is asked whether it is still there.
-const SILENCE_MAX: Duration = Duration::from_secs(5 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// A client that does not answer within this time has gone.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum bytes of messages between two requests for an acknowledgement, besides the last message.
 /// A slow client then acknowledges its backlog step by step.
-const REQUEST_EVERY_BYTES: usize = 128 * 1024;
+const ACK_INTERVAL_BYTES: usize = 128 * 1024;
 
 /// A client gets the time to read the bytes ahead of a request at this rate.
 const SLOW_BYTES_PER_SECOND: usize = 2_000;
 
 /// Time limit for stanzas that are not handled yet when the client resumes. The login has a limit, too.
-const SETTLE_WITHIN: Duration = Duration::from_secs(3);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ids of the server's pings begin like this. The number of the last stanza before the ping follows.
-const PING_ID: &str = "after-";
+const PING_ID_PREFIX: &str = "after-";
 
 impl Stream {
     /// Handles the elements of XEP-0198.
-    pub(super) fn stream_management(
+    pub(super) fn handle_stream_management(
         &mut self,
-        wire: &mut impl Wire,
+        transport: &mut impl Transport,
         name: &str,
         element: &Element,
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         match name {
             "enable" if self.unacked.is_enabled() => {
-                let why = Element::new(ns::STANZA_ERRORS, "unexpected-request");
-                wire.put(&Element::new(ns::ACKS, "failed").holding(why));
+                let condition = Element::new(ns::STANZA_ERRORS, "unexpected-request");
+                transport.write_element(&Element::new(ns::SM, "failed").with_child(condition));
             }
             "enable" => {
-                let resumes = element.attribute("resume");
-                let resumes = resumes.is_some_and(|resume| ["true", "1"].contains(&resume));
-                self.unacked.enable(resumes);
-                self.stanzas.begin_count();
-                let mut enabled = Element::new(ns::ACKS, "enabled");
-                if resumes {
+                let is_resumable = element.attribute("resume");
+                let is_resumable =
+                    is_resumable.is_some_and(|resume| ["true", "1"].contains(&resume));
+                self.unacked.enable(is_resumable);
+                self.pending.start_counting();
+                let mut enabled = Element::new(ns::SM, "enabled");
+                if is_resumable {
                     let id = Uuid::new_v4().to_string();
                     enabled = enabled
                         .with("id", &*id)
                         .with("resume", "true")
-                        .with("max", RESUME_WITHIN.as_secs().to_string());
-                    self.let_resume(id);
+                        .with("max", RESUME_TIMEOUT.as_secs().to_string());
+                    self.enable_resumption(id);
                 }
-                wire.put(&enabled);
+                transport.write_element(&enabled);
             }
             // Otherwise the client is told when the next stanza is handled.
-            "r" if self.stanzas.is_empty() => self.tell_count(wire),
+            "r" if self.pending.is_empty() => self.send_ack(transport),
             "r" => {}
-            "a" => self.take_count(element)?,
+            "a" => self.handle_ack(element)?,
             _ => {}
         }
         Ok(())
     }
 
-    fn let_resume(&mut self, id: String) {
-        let wanted = self.resumable.register(&id, &self.identity);
-        self.resumption = Some(Resumption { id, wanted });
+    fn enable_resumption(&mut self, id: String) {
+        let requested = self.resumable.register(&id, &self.identity);
+        self.resumption = Some(Resumption { id, requested });
     }
 
     /// Takes `h`, the number of stanzas that the client has.
-    fn take_count(&mut self, element: &Element) -> Result<(), End> {
+    fn handle_ack(&mut self, element: &Element) -> Result<(), CloseReason> {
         let count = element.attribute("h").and_then(|count| count.parse().ok());
         let acked = count.and_then(|count| self.unacked.ack_count(count).ok());
         let Some(acked) = acked else {
-            let why = "the client has acknowledged more stanzas than it was sent";
-            return Err(End::error("undefined-condition", why));
+            let reason = "the client has acknowledged more stanzas than it was sent";
+            return Err(CloseReason::error("undefined-condition", reason));
         };
-        self.acked(acked);
+        self.record_ack(acked);
         Ok(())
     }
 
-    pub(super) fn tell_count(&self, wire: &mut impl Wire) {
-        wire.put(&Element::new(ns::ACKS, "a").with("h", self.stanzas.count().to_string()));
+    pub(super) fn send_ack(&self, transport: &mut impl Transport) {
+        transport.write_element(
+            &Element::new(ns::SM, "a").with("h", self.pending.handled_count().to_string()),
+        );
     }
 
-    fn acked(&mut self, up_to: Option<Cursor>) {
-        self.asked_at = None;
-        self.ticks.acked(self.unacked.acked());
+    fn record_ack(&mut self, up_to: Option<Cursor>) {
+        self.ack_requested_at = None;
+        self.receipts.handle_ack(self.unacked.acked());
         if let Some(cursor) = up_to {
             self.client.ack(cursor);
         }
@@ -104,134 +107,142 @@ impl Stream {
     /// has not answered what the client had sent.
     pub(crate) async fn resume(
         &mut self,
-        wire: &mut impl Wire,
-        asked: &Element,
-    ) -> Result<bool, End> {
-        self.take_count(asked)?;
+        transport: &mut impl Transport,
+        request: &Element,
+    ) -> Result<bool, CloseReason> {
+        self.handle_ack(request)?;
         // What the client has sent before is handled first, so that it knows what to send again.
-        let mut done = Vec::new();
-        let handling = async {
-            while let Some(handled) = self.stanzas.next().await {
-                done.push(handled);
+        let mut completed = Vec::new();
+        let drain = async {
+            while let Some(completion) = self.pending.next().await {
+                completed.push(completion);
             }
         };
-        let is_late = timeout(SETTLE_WITHIN, handling).await.is_err();
+        let timed_out = timeout(SETTLE_TIMEOUT, drain).await.is_err();
         let has_failed = |(_, outcome): &(u64, Outcome)| {
             matches!(
                 outcome,
-                Outcome::Sent(_, _, Err(_)) | Outcome::Posted(_, _, Err(_))
+                Outcome::Sent(_, _, Err(_)) | Outcome::SentToGroup(_, _, Err(_))
             )
         };
-        if is_late || done.iter().any(has_failed) {
+        if timed_out || completed.iter().any(has_failed) {
             return Ok(false);
         }
-        for (number, _) in &done {
-            self.stanzas.settle(*number);
+        for (number, _) in &completed {
+            self.pending.settle(*number);
         }
-        let id = asked.attribute("previd").unwrap_or_default().to_owned();
-        let resumed = Element::new(ns::ACKS, "resumed")
-            .with("h", self.stanzas.count().to_string())
+        let id = request.attribute("previd").unwrap_or_default().to_owned();
+        let resumed = Element::new(ns::SM, "resumed")
+            .with("h", self.pending.handled_count().to_string())
             .with("previd", &*id);
-        wire.put(&resumed);
-        for stanza in self.unacked.kept() {
-            self.bytes_since_request += wire.put(stanza);
+        transport.write_element(&resumed);
+        for stanza in self.unacked.replay() {
+            self.bytes_since_request += transport.write_element(stanza);
         }
-        for handled in done {
-            self.handled(wire, handled)?;
+        for completion in completed {
+            self.apply_outcome(transport, completion)?;
         }
-        self.let_resume(id);
-        self.heard_at = Instant::now();
-        self.asked_at = None;
+        self.enable_resumption(id);
+        self.last_read_at = Instant::now();
+        self.ack_requested_at = None;
         // The client says again whether it is active (XEP-0352, section 5).
-        self.set_active(wire, true);
+        self.set_active(transport, true);
         Ok(true)
     }
 
     /// Whether further messages may be sent now.
-    pub(super) fn has_room(&self, wire: &impl Wire) -> bool {
-        wire.has_room() && self.bytes_since_request < REQUEST_EVERY_BYTES
+    pub(super) fn has_capacity(&self, transport: &impl Transport) -> bool {
+        transport.has_capacity() && self.bytes_since_request < ACK_INTERVAL_BYTES
     }
 
     /// Whether a signal may be sent now. Otherwise it is dropped, so that signals cannot fill the
     /// socket of a slow client ahead of its messages.
-    pub(super) fn has_room_for_signals(&self, wire: &impl Wire) -> bool {
-        wire.has_room() && self.bytes_since_request < 2 * REQUEST_EVERY_BYTES
+    pub(super) fn has_ephemeral_capacity(&self, transport: &impl Transport) -> bool {
+        transport.has_capacity() && self.bytes_since_request < 2 * ACK_INTERVAL_BYTES
     }
 
     /// Makes the client acknowledge what it has received.
-    pub(super) fn ask(&mut self, wire: &mut impl Wire) {
-        self.asked_at = Some(Instant::now());
+    pub(super) fn request_ack(&mut self, transport: &mut impl Transport) {
+        self.ack_requested_at = Some(Instant::now());
         self.bytes_before_request = std::mem::take(&mut self.bytes_since_request);
         if self.unacked.is_enabled() {
-            wire.put(&Element::new(ns::ACKS, "r"));
+            transport.write_element(&Element::new(ns::SM, "r"));
             return;
         }
         let ping = Element::new(ns::CLIENT, "iq")
             .with("type", "get")
-            .with("id", format!("{PING_ID}{}", self.unacked.last()))
+            .with(
+                "id",
+                format!("{PING_ID_PREFIX}{}", self.unacked.last_sent()),
+            )
             .with("from", self.xmpp.domain())
-            .with("to", &*self.received.full);
-        self.say(wire, ping.holding(Element::new(ns::PING, "ping")));
+            .with("to", &*self.inbox.full_jid);
+        self.send_stanza(transport, ping.with_child(Element::new(ns::PING, "ping")));
     }
 
     /// Takes the answer to a ping. False if it is one to something else.
-    pub(super) fn take_pong(&mut self, id: &str) -> bool {
-        let number = id.strip_prefix(PING_ID);
+    pub(super) fn handle_pong(&mut self, id: &str) -> bool {
+        let number = id.strip_prefix(PING_ID_PREFIX);
         let Some(number) = number.and_then(|number| number.parse().ok()) else {
             return false;
         };
         let acked = self.unacked.ack(number);
-        self.acked(acked);
+        self.record_ack(acked);
         true
     }
 
     /// When the stream has to do something by itself. Group messages are due only with room.
-    pub(super) fn wakes_at(&self, has_room: bool) -> Instant {
-        let silent_until = self.silent_until();
-        let waiting_until = self.received.groups.until().filter(|_| has_room);
-        let due = [
-            self.ticks.note_at(),
-            self.received.names.note_at(),
-            waiting_until,
-            self.pongs_until,
+    pub(super) fn next_deadline(&self, has_capacity: bool) -> Instant {
+        let idle_deadline = self.idle_deadline();
+        let group_deadline = self.inbox.groups.next_deadline().filter(|_| has_capacity);
+        let deadlines = [
+            self.receipts.save_deadline(),
+            self.inbox.message_ids.save_deadline(),
+            group_deadline,
+            self.pong_deadline,
         ];
-        let due = due.into_iter().flatten();
-        due.fold(silent_until, Instant::min)
+        let deadlines = deadlines.into_iter().flatten();
+        deadlines.fold(idle_deadline, Instant::min)
     }
 
     /// Does what is due at [`Stream::wakes_at`].
-    pub(super) fn wake(&mut self, wire: &mut impl Wire) -> Result<(), End> {
+    pub(super) fn handle_deadline(
+        &mut self,
+        transport: &mut impl Transport,
+    ) -> Result<(), CloseReason> {
         let now = Instant::now();
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
-        if is_due(self.ticks.note_at()) {
-            let note = self.ticks.note();
-            tokio::spawn(self.write_note(DEVICE_NOTES, note));
+        if is_due(self.receipts.save_deadline()) {
+            let note = self.receipts.take_note();
+            tokio::spawn(self.save_note(DEVICE_NOTES, note));
         }
-        if is_due(self.received.names.note_at()) {
-            let note = self.received.names.note();
-            tokio::spawn(self.write_note(DEVICE_NAMES, note));
+        if is_due(self.inbox.message_ids.save_deadline()) {
+            let note = self.inbox.message_ids.take_note();
+            tokio::spawn(self.save_note(DEVICE_NAMES, note));
         }
-        if self.silent_until() > now {
+        if self.idle_deadline() > now {
             return Ok(());
         }
-        if self.is_unanswered() {
-            return Err(End::Lost);
+        if self.is_awaiting_response() {
+            return Err(CloseReason::ConnectionLost);
         }
-        self.ask(wire);
+        self.request_ack(transport);
         Ok(())
     }
 
-    fn is_unanswered(&self) -> bool {
-        self.asked_at
-            .is_some_and(|asked_at| asked_at >= self.heard_at)
+    fn is_awaiting_response(&self) -> bool {
+        self.ack_requested_at
+            .is_some_and(|requested_at| requested_at >= self.last_read_at)
     }
 
-    fn silent_until(&self) -> Instant {
-        let reading = (self.bytes_before_request / SLOW_BYTES_PER_SECOND) as u64;
-        let reading = Duration::from_secs(reading).min(SILENCE_MAX);
-        match self.asked_at {
-            Some(asked_at) if self.is_unanswered() => asked_at + ANSWER_WITHIN + reading,
-            _ => self.heard_at + SILENCE_MAX,
+    fn idle_deadline(&self) -> Instant {
+        let read_time = (self.bytes_before_request / SLOW_BYTES_PER_SECOND) as u64;
+        let read_time = Duration::from_secs(read_time).min(IDLE_TIMEOUT);
+        match self.ack_requested_at {
+            Some(requested_at) if self.is_awaiting_response() => {
+                requested_at + RESPONSE_TIMEOUT + read_time
+            }
+            _ => self.last_read_at + IDLE_TIMEOUT,
         }
     }
 }

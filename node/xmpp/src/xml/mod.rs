@@ -54,19 +54,19 @@ impl Element {
     }
 
     /// Adds an element to the content.
-    pub(crate) fn holding(mut self, element: Self) -> Self {
+    pub(crate) fn with_child(mut self, element: Self) -> Self {
         self.content.push(Node::Element(element));
         self
     }
 
     /// Adds several elements to the content.
-    pub(crate) fn holding_all(mut self, elements: impl IntoIterator<Item = Self>) -> Self {
+    pub(crate) fn with_children(mut self, elements: impl IntoIterator<Item = Self>) -> Self {
         self.content.extend(elements.into_iter().map(Node::Element));
         self
     }
 
     /// Adds text to the content.
-    pub(crate) fn saying(mut self, text: impl Into<String>) -> Self {
+    pub(crate) fn with_text(mut self, text: impl Into<String>) -> Self {
         self.content.push(Node::Text(text.into()));
         self
     }
@@ -94,8 +94,9 @@ impl Element {
 
     pub(crate) fn attribute(&self, name: &str) -> Option<&str> {
         let mut attributes = self.attributes.iter();
-        let found = attributes.find(|known| known.name == name && known.namespace.is_empty());
-        found.map(|known| &*known.value)
+        let found =
+            attributes.find(|attribute| attribute.name == name && attribute.namespace.is_empty());
+        found.map(|attribute| &*attribute.value)
     }
 
     pub(crate) fn children(&self) -> impl Iterator<Item = &Self> {
@@ -110,19 +111,20 @@ impl Element {
     }
 
     /// Changes the value of an attribute, if there is one.
-    pub(crate) fn change(&mut self, name: &str, change: fn(&str) -> String) {
+    pub(crate) fn map_attribute(&mut self, name: &str, map: fn(&str) -> String) {
         let mut attributes = self.attributes.iter_mut();
-        let found = attributes.find(|known| known.name == name && known.namespace.is_empty());
-        if let Some(known) = found {
-            known.value = change(&known.value);
+        let found =
+            attributes.find(|attribute| attribute.name == name && attribute.namespace.is_empty());
+        if let Some(attribute) = found {
+            attribute.value = map(&attribute.value);
         }
     }
 
     /// Removes the elements within this one, at any depth, that are not to be kept.
-    pub(crate) fn keep(&mut self, is_kept: fn(&Self) -> bool) {
+    pub(crate) fn retain(&mut self, predicate: fn(&Self) -> bool) {
         self.content.retain_mut(|node| match node {
-            Node::Element(element) if is_kept(element) => {
-                element.keep(is_kept);
+            Node::Element(element) if predicate(element) => {
+                element.retain(predicate);
                 true
             }
             Node::Element(_) => false,
@@ -140,15 +142,15 @@ impl Element {
     }
 
     /// About how many bytes the element takes in memory.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn memory_size(&self) -> usize {
         let attributes = self.attributes.iter();
         let attributes = attributes.map(|attribute| size_of::<Attribute>() + attribute.value.len());
         let content = self.content.iter().map(|node| match node {
-            Node::Element(element) => element.bytes(),
+            Node::Element(element) => element.memory_size(),
             Node::Text(text) => size_of::<Node>() + text.len(),
         });
-        let own = size_of::<Self>() + self.namespace.len();
-        own + attributes.sum::<usize>() + content.sum::<usize>()
+        let own_bytes = size_of::<Self>() + self.namespace.len();
+        own_bytes + attributes.sum::<usize>() + content.sum::<usize>()
     }
 
     /// The element as a text of its own, with its namespace.
@@ -178,14 +180,14 @@ impl Element {
                 outer
             }
         };
-        for (number, attribute) in self.attributes.iter().enumerate() {
+        for (index, attribute) in self.attributes.iter().enumerate() {
             let name = &attribute.name;
             match attribute.namespace.as_str() {
                 "" => write_attribute(name, &attribute.value, out),
                 XML => write_attribute(&format!("xml:{name}"), &attribute.value, out),
                 namespace => {
-                    write_attribute(&format!("xmlns:a{number}"), namespace, out);
-                    write_attribute(&format!("a{number}:{name}"), &attribute.value, out);
+                    write_attribute(&format!("xmlns:a{index}"), namespace, out);
+                    write_attribute(&format!("a{index}:{name}"), &attribute.value, out);
                 }
             }
         }
@@ -206,8 +208,8 @@ impl Element {
 
 fn write_attribute(name: &str, value: &str, out: &mut String) {
     let _ = write!(out, " {name}='");
-    for (number, line) in value.split('\n').enumerate() {
-        if number > 0 {
+    for (index, line) in value.split('\n').enumerate() {
+        if index > 0 {
             // A parser would read a plain line feed as a space.
             out.push_str("&#10;");
         }

@@ -21,7 +21,7 @@ const SKIPPED_BYTES_MAX: usize = 16 << 20;
 
 /// What an element takes in memory besides its texts. It counts in the size of what is read: a client could otherwise send a short
 /// text with thousands of elements.
-const ELEMENT_BYTES: usize = 32;
+const ELEMENT_OVERHEAD_BYTES: usize = 32;
 
 /// The reserved namespace of declarations (Namespaces in XML 1.0, section 3).
 const XMLNS: &str = "http://www.w3.org/2000/xmlns/";
@@ -76,12 +76,12 @@ pub(crate) struct Reader {
     /// Further bytes of an element that are not kept.
     skipped_max: usize,
     /// Whether the open element has more than `bytes_max`.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 impl Reader {
     /// For a stream whose elements each have at most so many bytes.
-    pub(crate) fn of_stream(bytes_max: usize) -> Self {
+    pub(crate) fn for_stream(bytes_max: usize) -> Self {
         Self::new(true, bytes_max)
     }
 
@@ -98,7 +98,7 @@ impl Reader {
             parsed_bytes: 0,
             bytes_max,
             skipped_max: 0,
-            is_cut: false,
+            is_truncated: false,
         }
     }
 
@@ -106,7 +106,7 @@ impl Reader {
     pub(crate) fn restart(&mut self, bytes_max: usize) {
         *self = Self {
             skipped_max: SKIPPED_BYTES_MAX,
-            ..Self::of_stream(bytes_max)
+            ..Self::for_stream(bytes_max)
         };
     }
 
@@ -126,7 +126,7 @@ impl Reader {
             }
             self.check_size()?;
             let item = match parsed {
-                Ok(Some(event)) => self.take(event)?,
+                Ok(Some(event)) => self.handle_event(event)?,
                 Ok(None) => Some(Item::End),
                 Err(_) => {
                     if self.open.is_empty() {
@@ -138,7 +138,7 @@ impl Reader {
             };
             self.parsed_bytes = self.bytes;
             if item.is_some() {
-                (self.bytes, self.parsed_bytes, self.is_cut) = (0, 0, false);
+                (self.bytes, self.parsed_bytes, self.is_truncated) = (0, 0, false);
                 return Ok(item);
             }
         }
@@ -147,33 +147,34 @@ impl Reader {
     /// Drops the content of an element that is too large.
     fn check_size(&mut self) -> Result<(), Error> {
         // The parser keeps what belongs to its next event.
-        let kept = self.bytes - self.parsed_bytes;
+        let buffered = self.bytes - self.parsed_bytes;
         let is_too_large = self.bytes > self.bytes_max + self.skipped_max;
-        if is_too_large || kept > self.bytes_max || self.open.len() > DEPTH_MAX {
+        if is_too_large || buffered > self.bytes_max || self.open.len() > DEPTH_MAX {
             return Err(Error::TooLarge);
         }
-        self.is_cut |= self.bytes > self.bytes_max;
-        if self.is_cut {
+        self.is_truncated |= self.bytes > self.bytes_max;
+        if self.is_truncated {
             self.open.iter_mut().for_each(|open| open.content.clear());
         }
         Ok(())
     }
 
-    fn take(&mut self, event: Event) -> Result<Option<Item>, Error> {
+    fn handle_event(&mut self, event: Event) -> Result<Option<Item>, Error> {
         match event {
             Event::XmlDeclaration(..) => {}
             Event::StartElement(_, name, attributes) => {
-                let element = Element::read(name, attributes);
+                let element = Element::from_start_tag(name, attributes);
                 // Each element has a copy of its namespace, which the text names only once.
                 let namespaces = element.attributes.iter().map(|it| it.namespace.len());
-                self.bytes += ELEMENT_BYTES + element.namespace.len() + namespaces.sum::<usize>();
+                self.bytes +=
+                    ELEMENT_OVERHEAD_BYTES + element.namespace.len() + namespaces.sum::<usize>();
                 if std::mem::take(&mut self.expects_header) {
                     return Ok(Some(Item::Header(element)));
                 }
                 self.open.push(element);
             }
             Event::Text(_, text) => match self.open.last_mut() {
-                Some(element) => element.add_text(text),
+                Some(element) => element.append_text(text),
                 // Spaces between elements keep a connection alive.
                 None if text.trim().is_empty() => self.bytes = 0,
                 None => return Err(Error::Malformed),
@@ -182,13 +183,13 @@ impl Reader {
                 let Some(element) = self.open.pop() else {
                     return Ok(Some(Item::End));
                 };
-                let is_kept =
+                let is_allowed =
                     element.namespace != XML && is_portable(&element.namespace, &element.name);
                 match self.open.last_mut() {
-                    Some(_) if !is_kept => {}
-                    None if !is_kept => return Err(Error::Malformed),
+                    Some(_) if !is_allowed => {}
+                    None if !is_allowed => return Err(Error::Malformed),
                     Some(outer) => outer.content.push(Node::Element(element)),
-                    None if self.is_cut => return Ok(Some(Item::TooLarge(element))),
+                    None if self.is_truncated => return Ok(Some(Item::TooLarge(element))),
                     None => return Ok(Some(Item::Element(element))),
                 }
             }
@@ -198,14 +199,14 @@ impl Reader {
 }
 
 impl Element {
-    fn add_text(&mut self, more: String) {
+    fn append_text(&mut self, chunk: String) {
         match self.content.last_mut() {
-            Some(Node::Text(text)) => text.push_str(&more),
-            _ => self.content.push(Node::Text(more)),
+            Some(Node::Text(text)) => text.push_str(&chunk),
+            _ => self.content.push(Node::Text(chunk)),
         }
     }
 
-    fn read((namespace, name): QName, attributes: AttrMap) -> Self {
+    fn from_start_tag((namespace, name): QName, attributes: AttrMap) -> Self {
         let attributes = attributes.into_iter();
         let attributes = attributes.filter(|((namespace, name), _)| is_portable(namespace, name));
         let attributes = attributes.map(|((namespace, name), value)| Attribute {
@@ -225,8 +226,8 @@ impl Element {
 /// Whether every parser accepts this name. Expat has the name characters of XML 1.0 before its
 /// fifth edition, and rejects namespaces with characters that no URI has (RFC 3986, section 2).
 fn is_portable(namespace: &str, name: &str) -> bool {
-    let is_of_uri = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
-    name.is_ascii() && namespace != XMLNS && namespace.bytes().all(is_of_uri)
+    let is_uri_byte = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
+    name.is_ascii() && namespace != XMLNS && namespace.bytes().all(is_uri_byte)
 }
 
 /// Reads a text that holds exactly one element.
@@ -249,14 +250,14 @@ mod tests {
     const HEADER: &str = "<?xml version='1.0'?><stream:stream to='localhost' xmlns='jabber:client' \
                           xmlns:stream='http://etherx.jabber.org/streams'>";
 
-    fn written(element: &Element) -> String {
+    fn serialize(element: &Element) -> String {
         let mut text = String::new();
         element.write(ns::CLIENT, &mut text);
         text
     }
 
-    fn read(text: &str) -> Result<Vec<Item>, Error> {
-        let (mut reader, mut items) = (Reader::of_stream(1000), Vec::new());
+    fn read_items(text: &str) -> Result<Vec<Item>, Error> {
+        let (mut reader, mut items) = (Reader::for_stream(1000), Vec::new());
         // One byte at a time, the smallest pieces that can arrive.
         for byte in text.bytes() {
             let mut input = BytesMut::from(&[byte][..]);
@@ -268,15 +269,15 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_a_header_and_elements() {
+    fn parses_header_and_elements() {
         let text = format!(
             "{HEADER}  <message to='a'><body>&lt;b&gt;</body></message> <r xmlns='urn:xmpp:sm:3'/></stream:stream>"
         );
-        let items = read(&text).unwrap();
+        let items = read_items(&text).unwrap();
         let [
             Item::Header(header),
             Item::Element(message),
-            Item::Element(ask),
+            Item::Element(request),
             Item::End,
         ] = &items[..]
         else {
@@ -285,11 +286,11 @@ mod tests {
         assert_eq!(header.attribute("to"), Some("localhost"));
         assert!(message.is(ns::CLIENT, "message"));
         assert_eq!(message.child(ns::CLIENT, "body").unwrap().text(), "<b>");
-        assert!(ask.is(ns::ACKS, "r"));
+        assert!(request.is(ns::SM, "r"));
     }
 
     #[test]
-    fn names_that_some_parsers_reject_are_dropped() {
+    fn drops_names_that_some_parsers_reject() {
         let rejected = [
             "<\u{2070}a/>",
             "<b xmlns='a}b'><c xmlns='c'/></b>",
@@ -299,34 +300,37 @@ mod tests {
         ];
         for inner in rejected {
             let text = format!("<a xmlns:p='a}}b' p:q='' \u{2070}='' xml:lang='en'>{inner}</a>");
-            let read = parse(&text, usize::MAX).map(|element| element.to_xml());
-            assert_eq!(read.as_deref(), Ok("<a xml:lang='en'/>"), "{inner}");
+            let parsed = parse(&text, usize::MAX).map(|element| element.to_xml());
+            assert_eq!(parsed.as_deref(), Ok("<a xml:lang='en'/>"), "{inner}");
             assert_eq!(parse(inner, usize::MAX), Err(Error::Malformed), "{inner}");
         }
     }
 
     /// Goal: a short text cannot take much memory. Method: many elements in a long namespace, which each of them copies.
     #[test]
-    fn a_long_namespace_counts_for_each_element() {
+    fn namespace_size_counts_per_element() {
         let namespace = "x".repeat(50);
         let few = format!("{HEADER}<a xmlns='{namespace}'>{}</a>", "<b/>".repeat(5));
-        assert!(read(&few).is_ok());
+        assert!(read_items(&few).is_ok());
         let many = format!("{HEADER}<a xmlns='{namespace}'>{}</a>", "<b/>".repeat(15));
         assert!(many.len() < 1000);
-        assert_eq!(read(&many), Err(Error::TooLarge));
+        assert_eq!(read_items(&many), Err(Error::TooLarge));
     }
 
     /// Goal: a client that sends a large picture learns that it is too large, and goes on. Before the login the stream ends.
     #[test]
-    fn a_large_element_is_skipped_after_the_login() {
-        let picture = format!("<iq id='1'><a>{}</a></iq>", "c".repeat(100_000));
-        assert_eq!(read(&format!("{HEADER}{picture}")), Err(Error::TooLarge));
-        let (mut reader, mut items) = (Reader::of_stream(1000), Vec::new());
+    fn skips_oversized_element_after_login() {
+        let upload = format!("<iq id='1'><a>{}</a></iq>", "c".repeat(100_000));
+        assert_eq!(
+            read_items(&format!("{HEADER}{upload}")),
+            Err(Error::TooLarge)
+        );
+        let (mut reader, mut items) = (Reader::for_stream(1000), Vec::new());
         reader.restart(20_000);
-        let text = format!("{HEADER}{picture}<iq id='2'/>");
+        let text = format!("{HEADER}{upload}<iq id='2'/>");
         // Pieces like those of a network.
-        for piece in text.as_bytes().chunks(700) {
-            let mut input = BytesMut::from(piece);
+        for chunk in text.as_bytes().chunks(700) {
+            let mut input = BytesMut::from(chunk);
             while let Some(item) = reader.next(&mut input).unwrap() {
                 items.push(item);
             }
@@ -348,48 +352,48 @@ mod tests {
 
     /// Goal: what is skipped takes no memory. Method: a tag that the parser would have to keep as a whole.
     #[test]
-    fn a_tag_is_never_too_large() {
+    fn rejects_oversized_start_tag() {
         let attributes: String = (0..1_000).map(|number| format!(" a{number}='c'")).collect();
         let mut input = BytesMut::from(&*format!("{HEADER}<a{attributes}/>"));
-        let mut reader = Reader::of_stream(1000);
+        let mut reader = Reader::for_stream(1000);
         reader.restart(1000);
         assert!(matches!(reader.next(&mut input), Ok(Some(Item::Header(_)))));
         assert_eq!(reader.next(&mut input), Err(Error::TooLarge));
     }
 
     #[test]
-    fn a_line_break_may_come_before_a_stream() {
-        let items = read(&format!("\n {HEADER}<a/>")).unwrap();
+    fn allows_whitespace_before_stream() {
+        let items = read_items(&format!("\n {HEADER}<a/>")).unwrap();
         assert!(matches!(&items[..], [Item::Header(_), Item::Element(_)]));
-        let within = "<?xml version='1.0'?> <?xml version='1.0'?><a/>";
-        assert!(read(within).is_err());
+        let wrapped = "<?xml version='1.0'?> <?xml version='1.0'?><a/>";
+        assert!(read_items(wrapped).is_err());
     }
 
     /// Goal: what a client sends arrives as the same elements, whatever prefixes it uses.
     #[test]
-    fn elements_survive_writing() {
+    fn elements_round_trip() {
         let text = "<message xmlns='jabber:client' xml:lang='de' xmlns:x='urn:x' x:mood='good'><x:y a='&apos;\"&#10;'>\
                     <z xmlns='urn:z'/><body>a &amp; b</body></x:y></message>";
         let element = parse(text, 1000).unwrap();
-        let within = format!(
+        let wrapped = format!(
             "<stream xmlns='jabber:client'>{}</stream>",
-            written(&element)
+            serialize(&element)
         );
-        let stream = parse(&within, 1000).unwrap();
+        let stream = parse(&wrapped, 1000).unwrap();
         assert_eq!(stream.children().next(), Some(&element));
         assert_eq!(parse(&element.to_xml(), 1000), Ok(element));
     }
 
     #[test]
-    fn text_of_other_clients_cannot_break_out() {
+    fn escaping_prevents_xml_injection() {
         let hostile = "</body><evil/>\0\u{1}]]>&'\"";
-        let body = Element::new(ns::CLIENT, "body").saying(hostile);
-        let text = written(
+        let body = Element::new(ns::CLIENT, "body").with_text(hostile);
+        let text = serialize(
             &Element::new(ns::CLIENT, "message")
                 .with("id", hostile)
-                .holding(body),
+                .with_child(body),
         );
-        let items = read(&format!("{HEADER}{text}")).unwrap();
+        let items = read_items(&format!("{HEADER}{text}")).unwrap();
         let Some(Item::Element(message)) = items.last() else {
             panic!("{items:?}");
         };
@@ -400,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_streams_get_the_right_error() {
+    fn malicious_streams_get_matching_error() {
         let cases = [
             ("<a><b></a>", Error::Malformed),
             ("text<a/>", Error::Malformed),
@@ -411,10 +415,10 @@ mod tests {
             ("<?run it?>", Error::Restricted),
         ];
         for (text, error) in cases {
-            assert_eq!(read(&format!("{HEADER}{text}")), Err(error), "{text}");
+            assert_eq!(read_items(&format!("{HEADER}{text}")), Err(error), "{text}");
         }
         let entities = "<?xml version='1.0'?><!DOCTYPE lolz [<!ENTITY lol 'lol'>]><stream/>";
-        assert_eq!(read(entities), Err(Error::Malformed));
+        assert_eq!(read_items(entities), Err(Error::Malformed));
         let large = [
             "<a>".repeat(DEPTH_MAX + 1),
             format!("<a>{}", "<b/>".repeat(300)),
@@ -423,7 +427,7 @@ mod tests {
             format!("<a>{}</a>", "c".repeat(2000)),
         ];
         for text in large {
-            assert_eq!(read(&format!("{HEADER}{text}")), Err(Error::TooLarge));
+            assert_eq!(read_items(&format!("{HEADER}{text}")), Err(Error::TooLarge));
         }
     }
 }

@@ -23,7 +23,7 @@ pub(crate) fn config(timing: &Timing, shard: &str) -> Config {
         // leader's sign in which it grants no vote.
         election_timeout_min: millis(timing.election_min),
         election_timeout_max: millis(timing.election_min) + 1,
-        install_snapshot_timeout: millis(timing.snapshot_chunk),
+        install_snapshot_timeout: millis(timing.snapshot_chunk_timeout),
         // The log store limits an append further, by its size in bytes.
         max_payload_entries: APPEND_ENTRIES_MAX,
         // openraft 0.9.25 sends a snapshot only if a follower needs entries that are purged, never because of its lag. This
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_profile_is_one_that_openraft_accepts() {
+    fn openraft_accepts_all_timing_profiles() {
         for millis in [30, 200, 400, 1_500, 10_000] {
             let timing = Timing::for_elections(Duration::from_millis(millis));
             config(&timing, "0").validate().expect("valid");

@@ -9,15 +9,19 @@ use roost_state::storage::Error;
 
 use super::super::log::LogStore;
 use super::super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
-use super::report;
+use super::to_storage_error;
 
 impl LogStore {
     #[expect(
         clippy::result_large_err,
         reason = "openraft's traits return this error by value"
     )]
-    fn reported<T>(&self, verb: ErrorVerb, result: Result<T, Error>) -> Result<T, StorageError> {
-        result.map_err(|error| report(self, ErrorSubject::Logs, verb, &error))
+    fn convert_error<T>(
+        &self,
+        verb: ErrorVerb,
+        result: Result<T, Error>,
+    ) -> Result<T, StorageError> {
+        result.map_err(|error| to_storage_error(self, ErrorSubject::Logs, verb, &error))
     }
 }
 
@@ -26,7 +30,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
-        self.reported(ErrorVerb::Read, self.read(range, usize::MAX))
+        self.convert_error(ErrorVerb::Read, self.read(range, usize::MAX))
     }
 
     async fn limited_get_log_entries(
@@ -34,7 +38,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        self.reported(ErrorVerb::Read, self.read_for_append(start, end))
+        self.convert_error(ErrorVerb::Read, self.read_for_append(start, end))
     }
 }
 
@@ -53,8 +57,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let written = self.write_vote(*vote).await;
-        written.map_err(|error| report(self, ErrorSubject::Vote, ErrorVerb::Write, &error))
+        let result = self.write_vote(*vote).await;
+        result.map_err(|error| to_storage_error(self, ErrorSubject::Vote, ErrorVerb::Write, &error))
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
@@ -70,16 +74,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.reported(ErrorVerb::Write, self.write_entries(entries))?;
-        self.when_synced(move || callback.log_io_completed(Ok(())));
+        self.convert_error(ErrorVerb::Write, self.write_entries(entries))?;
+        self.on_synced(move || callback.log_io_completed(Ok(())));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.reported(ErrorVerb::Delete, self.truncate_from(log_id.index))
+        self.convert_error(ErrorVerb::Delete, self.truncate_from(log_id.index))
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.reported(ErrorVerb::Delete, self.purge_upto(log_id))
+        self.convert_error(ErrorVerb::Delete, self.purge_up_to(log_id))
     }
 }

@@ -15,12 +15,12 @@ use super::log::LogStore;
 use super::types::StorageError;
 
 /// Notes an error of the group, and converts it for openraft, which stops the group when it gets the error.
-fn report(
+fn to_storage_error(
     log: &LogStore,
     subject: ErrorSubject<u64>,
     verb: ErrorVerb,
     error: &Error,
 ) -> StorageError {
-    log.fault().note(error);
+    log.first_error().record(error);
     StorageIOError::new(subject, verb, AnyError::new(error)).into()
 }

@@ -16,20 +16,20 @@ use openraft::{ErrorSubject, ErrorVerb, RPCTypes, RaftNetwork, RaftNetworkFactor
 use roost_base::types::{NodeId, ReplicaId};
 
 use super::super::log::LogStore;
-use super::super::replication::{Appends, CallError, Remote, Remotes};
+use super::super::replication::{AppendSender, CallError, Remote, Remotes};
 use super::super::snapshot::{SendError, SnapshotLimits, SnapshotSender};
 use super::super::types::{
     AppendRequest, AppendResponse, Snapshot, SnapshotData, TypeConfig, Vote, VoteRequest,
-    VoteResponse, limit_next_call,
+    VoteResponse, override_next_timeout,
 };
-use super::report;
+use super::to_storage_error;
 use crate::peer;
 
 /// Creates the links of one replica to the others.
 pub(crate) struct LinkFactory {
     pub remotes: Remotes,
     pub log: LogStore,
-    pub pace: Arc<SnapshotLimits>,
+    pub snapshot_limits: Arc<SnapshotLimits>,
 }
 
 /// The link from this replica to another one.
@@ -37,7 +37,7 @@ pub(crate) struct ReplicaLink {
     me: ReplicaId,
     remote: Remote,
     log: LogStore,
-    appends: Appends,
+    appends: AppendSender,
     snapshots: SnapshotSender,
 }
 
@@ -52,15 +52,15 @@ impl RaftNetworkFactory<TypeConfig> for LinkFactory {
         ReplicaLink {
             me: self.remotes.me,
             log: self.log.clone(),
-            appends: Appends::new(remote.clone(), self.log.clone()),
-            snapshots: SnapshotSender::new(remote.clone(), self.pace.clone()),
+            appends: AppendSender::new(remote.clone(), self.log.clone()),
+            snapshots: SnapshotSender::new(remote.clone(), self.snapshot_limits.clone()),
             remote,
         }
     }
 }
 
 impl ReplicaLink {
-    fn error(&self, action: RPCTypes, timeout: Duration, error: &CallError) -> NetError {
+    fn to_rpc_error(&self, action: RPCTypes, timeout: Duration, error: &CallError) -> NetError {
         match error {
             CallError::Peer(peer::Error::TimedOut(_)) => RPCError::Timeout(Timeout {
                 action,
@@ -85,7 +85,7 @@ impl ReplicaLink {
             Ok(vote) => Ok(SnapshotResponse::new(vote)),
             Err(SendError::Read(error)) => {
                 let subject = ErrorSubject::Snapshot(None);
-                Err(report(&self.log, subject, ErrorVerb::Read, &error).into())
+                Err(to_storage_error(&self.log, subject, ErrorVerb::Read, &error).into())
             }
             Err(error) => Err(Unreachable::new(&error).into()),
         }
@@ -100,7 +100,7 @@ impl RaftNetwork<TypeConfig> for ReplicaLink {
     ) -> Result<AppendResponse, NetError> {
         let deadline = option.hard_ttl();
         let response = self.appends.send(&rpc, deadline).await;
-        response.map_err(|error| self.error(RPCTypes::AppendEntries, deadline, &error))
+        response.map_err(|error| self.to_rpc_error(RPCTypes::AppendEntries, deadline, &error))
     }
 
     /// The other replica syncs its vote before it answers. openraft's own limit is too short for that, and is corrected here.
@@ -109,11 +109,11 @@ impl RaftNetwork<TypeConfig> for ReplicaLink {
         rpc: VoteRequest,
         _: RPCOption,
     ) -> impl Future<Output = Result<VoteResponse, NetError>> + Send {
-        let limit = self.remote.timing.vote_max();
-        limit_next_call(limit);
+        let timeout = self.remote.timing.vote_timeout();
+        override_next_timeout(timeout);
         async move {
-            let response = self.remote.vote(&rpc, limit).await;
-            response.map_err(|error| self.error(RPCTypes::Vote, limit, &error))
+            let response = self.remote.vote(&rpc, timeout).await;
+            response.map_err(|error| self.to_rpc_error(RPCTypes::Vote, timeout, &error))
         }
     }
 

@@ -6,23 +6,23 @@ use openraft::storage::RaftStateMachine;
 use openraft::{ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder};
 use roost_state::storage::Error;
 
-use super::super::apply::{Applier, States};
+use super::super::apply::{Applier, StateGenerations};
 use super::super::log::LogStore;
 use super::super::snapshot;
 use super::super::types::{
     Entry, LogId, Outcomes, Snapshot, SnapshotData, SnapshotMeta, StorageError, StoredMembership,
     TypeConfig,
 };
-use super::report;
+use super::to_storage_error;
 
 pub(crate) struct StateMachine {
     applier: Applier,
-    states: Arc<States>,
+    states: Arc<StateGenerations>,
     log: LogStore,
 }
 
 impl StateMachine {
-    pub(crate) fn new(applier: Applier, states: Arc<States>, log: LogStore) -> Self {
+    pub(crate) fn new(applier: Applier, states: Arc<StateGenerations>, log: LogStore) -> Self {
         Self {
             applier,
             states,
@@ -39,19 +39,25 @@ impl StateMachine {
             }
             SnapshotData::Empty => return Err(mismatch("it was never received")),
         };
-        let is_announced = *meta == snapshot::meta(&received.progress);
-        let upto = received.progress.applied.filter(|_| is_announced);
-        let upto = upto.ok_or_else(|| mismatch("its state is not the announced one"))?;
+        let matches_meta = *meta == snapshot::meta(&received.progress);
+        let last_log_id = received.progress.applied.filter(|_| matches_meta);
+        let last_log_id =
+            last_log_id.ok_or_else(|| mismatch("its state is not the announced one"))?;
         let batch = self.states.switch_batch(received.home)?;
         self.states
-            .while_open(|_| self.log.clear_for_snapshot(batch, upto))?;
+            .while_open(|_| self.log.clear_for_snapshot(batch, last_log_id))?;
         self.log.sync().await?;
         self.applier.switch(received.home, received.progress);
         self.states.sweep()
     }
 
-    fn fail(&self, subject: ErrorSubject<u64>, verb: ErrorVerb, error: Error) -> StorageError {
-        report(&self.log, subject, verb, &error)
+    fn storage_error(
+        &self,
+        subject: ErrorSubject<u64>,
+        verb: ErrorVerb,
+        error: Error,
+    ) -> StorageError {
+        to_storage_error(&self.log, subject, verb, &error)
     }
 }
 
@@ -63,12 +69,14 @@ fn mismatch(detail: &str) -> Error {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = ViewSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         match self.applier.progress() {
             Ok(progress) => Ok((progress.applied, progress.membership.clone())),
-            Err(error) => Err(self.fail(ErrorSubject::StateMachine, ErrorVerb::Write, error)),
+            Err(error) => {
+                Err(self.storage_error(ErrorSubject::StateMachine, ErrorVerb::Write, error))
+            }
         }
     }
 
@@ -77,13 +85,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let outcomes = self.applier.take(entries);
-        outcomes.map_err(|error| self.fail(ErrorSubject::StateMachine, ErrorVerb::Write, error))
+        let outcomes = self.applier.submit(entries);
+        outcomes.map_err(|error| {
+            self.storage_error(ErrorSubject::StateMachine, ErrorVerb::Write, error)
+        })
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder {
-            caught_up: self.applier.catch_up().map(drop),
+    async fn get_snapshot_builder(&mut self) -> ViewSnapshotBuilder {
+        ViewSnapshotBuilder {
+            flush_result: self.applier.flush().map(drop),
             states: self.states.clone(),
             log: self.log.clone(),
         }
@@ -98,9 +108,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Box<SnapshotData>,
     ) -> Result<(), StorageError> {
-        self.install(meta, *snapshot)
-            .await
-            .map_err(|error| self.fail(ErrorSubject::Snapshot(None), ErrorVerb::Write, error))
+        self.install(meta, *snapshot).await.map_err(|error| {
+            self.storage_error(ErrorSubject::Snapshot(None), ErrorVerb::Write, error)
+        })
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
@@ -111,19 +121,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 /// "Builds" a snapshot by freezing the current state. openraft then knows up to which index the log may be purged.
-pub(crate) struct Builder {
+pub(crate) struct ViewSnapshotBuilder {
     /// The result of applying the deferred entries, returned with the snapshot.
-    caught_up: Result<(), Error>,
-    states: Arc<States>,
+    flush_result: Result<(), Error>,
+    states: Arc<StateGenerations>,
     log: LogStore,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for ViewSnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
-        let caught_up = std::mem::replace(&mut self.caught_up, Ok(()));
-        let current = caught_up.and_then(|()| snapshot::current(&self.states));
+        let flush_result = std::mem::replace(&mut self.flush_result, Ok(()));
+        let current = flush_result.and_then(|()| snapshot::current(&self.states));
         current.map_err(|error| {
-            report(
+            to_storage_error(
                 &self.log,
                 ErrorSubject::Snapshot(None),
                 ErrorVerb::Read,

@@ -16,48 +16,48 @@ use prost::Message as _;
 use roost_base::types::ReplicaId;
 use roost_base::{metrics, versions};
 use roost_proto::storage::Batch as Commands;
-use roost_state::shard::{Effects, KnownRows, Machine, Txn};
+use roost_state::shard::{Effects, Machine, RowCache, Txn};
 use roost_state::storage::keys::{Home, Key};
 use roost_state::storage::{Batch, Column, Error, Op, value};
 
 use super::super::types::{
     BatchBytes, Entry, Outcomes, Payload, Progress, StoredMembership, codec,
 };
-use super::states::States;
+use super::states::StateGenerations;
 
 /// Maximum size of the deferred entries, in bytes.
-const GATHERED_BYTES_MAX: usize = 512 * 1024;
+const DEFERRED_BYTES_MAX: usize = 512 * 1024;
 
 /// Takes the effects of batches that this replica proposed, and of machines whose effects every node acts on. Must not block.
 pub type EffectSink = Arc<dyn Fn(Effects) + Send + Sync>;
 
 pub(crate) struct Applier {
     replica: ReplicaId,
-    states: Arc<States>,
+    states: Arc<StateGenerations>,
     machine: Arc<dyn Machine>,
     effects: EffectSink,
     progress: Progress,
     /// Cached rows of the current state.
-    known: KnownRows,
+    row_cache: RowCache,
     /// Sum over all replicas of the node.
-    known_fill: ::metrics::Gauge,
-    gathered: Gathered,
+    row_cache_gauge: ::metrics::Gauge,
+    deferred: DeferredEntries,
 }
 
 /// Committed entries whose apply is deferred.
-struct Gathered {
+struct DeferredEntries {
     entries: Vec<Entry>,
     bytes: usize,
     /// See [`Applier::has_gathered`].
-    any: Arc<AtomicBool>,
+    non_empty: Arc<AtomicBool>,
     /// Sum over all replicas of the node.
-    fill: ::metrics::Gauge,
+    gauge: ::metrics::Gauge,
 }
 
 impl Applier {
     pub(crate) fn open(
         replica: ReplicaId,
-        states: Arc<States>,
+        states: Arc<StateGenerations>,
         machine: Arc<dyn Machine>,
         effects: EffectSink,
     ) -> Result<Self, Error> {
@@ -67,86 +67,86 @@ impl Applier {
             states,
             machine,
             effects,
-            known: KnownRows::default(),
-            known_fill: metrics::KNOWN_ROWS_BYTES.handle(),
-            gathered: Gathered {
+            row_cache: RowCache::default(),
+            row_cache_gauge: metrics::ROW_CACHE_BYTES.handle(),
+            deferred: DeferredEntries {
                 entries: Vec::new(),
                 bytes: 0,
-                any: Arc::default(),
-                fill: metrics::GATHERED_BYTES.handle(),
+                non_empty: Arc::default(),
+                gauge: metrics::PENDING_APPLY_BYTES.handle(),
             },
         })
     }
 
     /// Whether entries are deferred, as a flag for code that has no access to the applier.
-    pub(crate) fn has_gathered(&self) -> Arc<AtomicBool> {
-        self.gathered.any.clone()
+    pub(crate) fn deferred_flag(&self) -> Arc<AtomicBool> {
+        self.deferred.non_empty.clone()
     }
 
     /// The progress of the state, after all deferred entries are applied.
     pub(crate) fn progress(&mut self) -> Result<&Progress, Error> {
-        self.catch_up()?;
+        self.flush()?;
         Ok(&self.progress)
     }
 
     /// Switches to another state, with its progress.
     pub(crate) fn switch(&mut self, home: Home, progress: Progress) {
         self.states.switch(home);
-        self.gathered.take();
-        self.replace_known(KnownRows::default());
+        self.deferred.take();
+        self.replace_row_cache(RowCache::default());
         self.progress = progress;
     }
 
     /// Takes committed entries and returns an outcome for each. The outcome of a deferred entry is empty.
-    pub(crate) fn take(
+    pub(crate) fn submit(
         &mut self,
         entries: impl IntoIterator<Item = Entry>,
     ) -> Result<Vec<Outcomes>, Error> {
-        let before = self.gathered.entries.len();
-        self.gathered.add(entries);
-        let new = &self.gathered.entries[before..];
-        let is_waited_for = new.iter().any(|entry| self.acts_on(entry));
-        if !is_waited_for && self.gathered.bytes <= GATHERED_BYTES_MAX {
+        let before = self.deferred.entries.len();
+        self.deferred.add(entries);
+        let new = &self.deferred.entries[before..];
+        let is_awaited = new.iter().any(|entry| self.needs_effects(entry));
+        if !is_awaited && self.deferred.bytes <= DEFERRED_BYTES_MAX {
             return Ok(vec![Outcomes::default(); new.len()]);
         }
-        Ok(self.catch_up()?.split_off(before))
+        Ok(self.flush()?.split_off(before))
     }
 
     /// Whether this node needs the outcome and effects of an entry now.
-    fn acts_on(&self, entry: &Entry) -> bool {
+    fn needs_effects(&self, entry: &Entry) -> bool {
         let proposer = entry.log_id.leader_id.node_id;
-        proposer == self.replica.0 || self.machine.is_watched_everywhere()
+        proposer == self.replica.0 || self.machine.has_effects_on_all_replicas()
     }
 
     /// Applies the deferred entries. After an error the group must end.
-    pub(crate) fn catch_up(&mut self) -> Result<Vec<Outcomes>, Error> {
-        let (mut entries, mut outcomes) = (self.gathered.take().into_iter(), Vec::new());
+    pub(crate) fn flush(&mut self) -> Result<Vec<Outcomes>, Error> {
+        let (mut entries, mut outcomes) = (self.deferred.take().into_iter(), Vec::new());
         while entries.len() > 0 {
-            self.apply(&mut entries, &mut outcomes)?;
+            self.apply_batch(&mut entries, &mut outcomes)?;
         }
         Ok(outcomes)
     }
 
     /// Applies entries in one write: all of them, or those up to one after which the state is frozen for a comparison.
-    fn apply(
+    fn apply_batch(
         &mut self,
         entries: &mut impl Iterator<Item = Entry>,
         outcomes: &mut Vec<Outcomes>,
     ) -> Result<(), Error> {
         let view = self.states.view();
         // The cache stays empty if anything below fails.
-        let known = self.replace_known(KnownRows::default());
-        let mut txn = Txn::with_known(view.store().as_ref(), view.home(), known);
+        let row_cache = self.replace_row_cache(RowCache::default());
+        let mut txn = Txn::with_cache(view.store().as_ref(), view.home(), row_cache);
         let mut progress = self.progress.clone();
-        let (mut effects, mut freezes) = (Vec::new(), false);
-        while !freezes && let Some(entry) = entries.next() {
-            let is_acted_on = self.acts_on(&entry);
+        let (mut effects, mut needs_snapshot) = (Vec::new(), false);
+        while !needs_snapshot && let Some(entry) = entries.next() {
+            let needs_effects = self.needs_effects(&entry);
             outcomes.push(match entry.payload {
                 Payload::Blank => Outcomes::default(),
                 Payload::Normal(BatchBytes(bytes)) => {
                     let applied = self.machine.apply(&mut txn, &decode(bytes)?)?;
-                    freezes = applied.effects.freezes;
-                    if is_acted_on {
+                    needs_snapshot = applied.effects.checks_consistency;
+                    if needs_effects {
                         effects.push(applied.effects);
                     }
                     Outcomes(applied.outcomes)
@@ -164,13 +164,13 @@ impl Applier {
             );
             progress.applied = Some(entry.log_id);
         }
-        let (mut ops, known) = txn.finish();
+        let (mut ops, row_cache) = txn.finish();
         ops.push(progress_row(view.home(), &progress));
         self.states.write(Batch(ops))?;
-        if freezes {
-            self.states.freeze_for_comparison()?;
+        if needs_snapshot {
+            self.states.capture_check_snapshot()?;
         }
-        self.replace_known(known);
+        self.replace_row_cache(row_cache);
         self.progress = progress;
         effects
             .into_iter()
@@ -179,36 +179,36 @@ impl Applier {
         self.states.sweep()
     }
 
-    fn replace_known(&mut self, rows: KnownRows) -> KnownRows {
-        self.known_fill
-            .increment(rows.bytes() as f64 - self.known.bytes() as f64);
-        std::mem::replace(&mut self.known, rows)
+    fn replace_row_cache(&mut self, rows: RowCache) -> RowCache {
+        self.row_cache_gauge
+            .increment(rows.bytes() as f64 - self.row_cache.bytes() as f64);
+        std::mem::replace(&mut self.row_cache, rows)
     }
 }
 
-impl Gathered {
+impl DeferredEntries {
     fn add(&mut self, entries: impl IntoIterator<Item = Entry>) {
         let before = self.entries.len();
         self.entries.extend(entries);
         let new = self.entries[before..].iter();
         let bytes: usize = new.map(codec::entry_bytes).sum();
         self.bytes += bytes;
-        self.fill.increment(bytes as f64);
-        self.any.store(true, Ordering::Relaxed);
+        self.gauge.increment(bytes as f64);
+        self.non_empty.store(true, Ordering::Relaxed);
     }
 
     fn take(&mut self) -> Vec<Entry> {
-        self.fill.decrement(self.bytes as f64);
+        self.gauge.decrement(self.bytes as f64);
         self.bytes = 0;
-        self.any.store(false, Ordering::Relaxed);
+        self.non_empty.store(false, Ordering::Relaxed);
         std::mem::take(&mut self.entries)
     }
 }
 
 impl Drop for Applier {
     fn drop(&mut self) {
-        self.replace_known(KnownRows::default());
-        self.gathered.take();
+        self.replace_row_cache(RowCache::default());
+        self.deferred.take();
     }
 }
 
@@ -218,11 +218,11 @@ fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
         what: "command",
         detail: error.to_string(),
     })?;
-    let known = batch
+    let all_known = batch
         .commands
         .iter()
         .all(|command| command.command.is_some());
-    if known && versions::understands(batch.feature_level) {
+    if all_known && versions::supports_level(batch.feature_level) {
         Ok(batch)
     } else {
         // If this replica skipped the command, its state would diverge from that of replicas that know the command.
@@ -236,6 +236,6 @@ fn decode(bytes: bytes::Bytes) -> Result<Commands, Error> {
 
 fn progress_row(home: Home, progress: &Progress) -> Op {
     let key = Key::RaftState(home).encode();
-    let value = value::seal(&key, &codec::encode(progress));
+    let value = value::encode_raw(&key, &codec::encode(progress));
     Op::Put(Column::State, key, value)
 }

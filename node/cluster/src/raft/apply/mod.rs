@@ -6,4 +6,4 @@ mod states;
 pub(super) use self::applier::Applier;
 pub use self::applier::EffectSink;
 pub use self::states::View;
-pub(super) use self::states::{States, read_progress};
+pub(super) use self::states::{StateGenerations, read_progress};

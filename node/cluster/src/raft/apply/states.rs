@@ -13,7 +13,7 @@ use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_state::storage::keys::{Home, Key, home_range, replica_state_range};
 use roost_state::storage::{Batch, Column, Error, Read, Store, value};
 
-use super::super::types::codec::read_sealed;
+use super::super::types::codec::read_row;
 use super::super::types::{FrozenState, Progress};
 
 /// Read access to a replica's applied state. The generation stays on disk as long as the view exists, so keep a view for one
@@ -39,7 +39,7 @@ impl View {
 }
 
 /// The generations of one replica.
-pub(crate) struct States {
+pub(crate) struct StateGenerations {
     store: Arc<dyn Store>,
     shard: ShardId,
     current: RwLock<Arc<Home>>,
@@ -49,10 +49,10 @@ pub(crate) struct States {
     /// Whether the group may still write. Locked during each write.
     open: Mutex<bool>,
     /// The state after the newest entry that asks for a comparison, until it is taken.
-    compared: Mutex<Option<FrozenState>>,
+    check_snapshot: Mutex<Option<FrozenState>>,
 }
 
-impl States {
+impl StateGenerations {
     /// Finds the current generation, and removes what an unfinished install or recovery has left.
     pub(crate) fn open(
         store: Arc<dyn Store>,
@@ -85,7 +85,7 @@ impl States {
             replaced: Mutex::default(),
             next_generation: AtomicU32::new(home.generation + 1),
             open: Mutex::new(true),
-            compared: Mutex::default(),
+            check_snapshot: Mutex::default(),
         })
     }
 
@@ -114,7 +114,7 @@ impl States {
     /// Rejects all later writes.
     pub(crate) fn close(&self) {
         *self.open.lock() = false;
-        self.take_compared();
+        self.take_check_snapshot();
     }
 
     pub(crate) fn view(&self) -> View {
@@ -134,10 +134,10 @@ impl States {
     }
 
     /// A frozen view of the store, with the location and the progress of the state in it.
-    pub(crate) fn freeze(&self) -> Result<FrozenState, Error> {
+    pub(crate) fn snapshot(&self) -> Result<FrozenState, Error> {
         loop {
             let home = self.home();
-            let view = self.store.freeze();
+            let view = self.store.snapshot();
             // An install may have switched the generation in between, and the view may no longer contain the old one.
             if home == self.home() {
                 let progress = read_progress(view.as_ref(), home)?;
@@ -150,13 +150,13 @@ impl States {
         }
     }
 
-    pub(crate) fn freeze_for_comparison(&self) -> Result<(), Error> {
-        *self.compared.lock() = Some(self.freeze()?);
+    pub(crate) fn capture_check_snapshot(&self) -> Result<(), Error> {
+        *self.check_snapshot.lock() = Some(self.snapshot()?);
         Ok(())
     }
 
-    pub(crate) fn take_compared(&self) -> Option<FrozenState> {
-        self.compared.lock().take()
+    pub(crate) fn take_check_snapshot(&self) -> Option<FrozenState> {
+        self.check_snapshot.lock().take()
     }
 
     /// A new, unused generation.
@@ -212,11 +212,11 @@ impl States {
         let mut batch = Batch::default();
         replaced.retain(|home| {
             // The count cannot rise again: views are only made of the current generation.
-            let looked_at = Arc::strong_count(home) > 1;
-            if !looked_at {
+            let is_in_use = Arc::strong_count(home) > 1;
+            if !is_in_use {
                 batch.delete_range(Column::State, home_range(**home));
             }
-            looked_at
+            is_in_use
         });
         self.write(batch)
     }
@@ -228,5 +228,5 @@ impl States {
 
 /// The progress of a state; the default if the state was never written.
 pub(crate) fn read_progress(store: &(impl Read + ?Sized), home: Home) -> Result<Progress, Error> {
-    Ok(read_sealed(store, &Key::RaftState(home))?.unwrap_or_default())
+    Ok(read_row(store, &Key::RaftState(home))?.unwrap_or_default())
 }

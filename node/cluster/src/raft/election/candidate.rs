@@ -25,92 +25,104 @@ impl Candidate {
     /// Runs until the group ends.
     pub(crate) async fn run(self) {
         let metrics = self.local.raft.metrics();
-        let mut lost = self.remotes.peers.lost();
+        let mut unreachable = self.remotes.peers.unreachable_nodes();
         // The earliest time of the next attempt.
-        let mut rested_at = Instant::now();
+        let mut next_attempt_at = Instant::now();
         loop {
-            let spread = self.draw(self.local.timing.spread());
+            let jitter = self.random_duration(self.local.timing.election_jitter());
             loop {
-                let look_at = match self.due(&metrics.borrow(), &lost.borrow_and_update()) {
-                    Due::Over => return,
+                let check_at = match self
+                    .election_deadline(&metrics.borrow(), &unreachable.borrow_and_update())
+                {
+                    ElectionDeadline::Stopped => return,
                     // If another replica becomes the leader, it gets at least the full time-out.
-                    Due::Never => Instant::now() + self.patience(true),
-                    Due::At(at) => {
-                        let at = (at + spread).max(rested_at);
+                    ElectionDeadline::Never => Instant::now() + self.election_timeout(true),
+                    ElectionDeadline::At(at) => {
+                        let at = (at + jitter).max(next_attempt_at);
                         if at <= Instant::now() {
                             break;
                         }
-                        at.min(self.next_look())
+                        at.min(self.next_check_at())
                     }
                 };
                 tokio::select! {
-                    () = tokio::time::sleep_until(look_at) => {}
-                    () = changed(&mut lost) => {}
+                    () = tokio::time::sleep_until(check_at) => {}
+                    () = changed(&mut unreachable) => {}
                 }
             }
             self.campaign().await;
-            rested_at = Instant::now() + self.local.timing.election_min / 2;
+            next_attempt_at = Instant::now() + self.local.timing.election_min / 2;
         }
     }
 
     /// When to check again. Only a lost connection is noticed at once; other reasons for an earlier election may be noticed a
     /// little late. The time counts from the last sign of a leader, so that all groups with their leader on the same node check
     /// at the same moment. Many idle groups then wake up this node only once.
-    fn next_look(&self) -> Instant {
-        let heard_at = self.local.contact.leader_at();
+    fn next_check_at(&self) -> Instant {
+        let last_contact = self.local.contact.last_leader_contact();
         let interval = self.local.timing.election_max;
-        let looks = heard_at.elapsed().as_nanos() / interval.as_nanos() + 1;
-        heard_at + interval * u32::try_from(looks).unwrap_or(u32::MAX)
+        let intervals = last_contact.elapsed().as_nanos() / interval.as_nanos() + 1;
+        last_contact + interval * u32::try_from(intervals).unwrap_or(u32::MAX)
     }
 
     /// When the election time-out ends, without its random part.
-    fn due(&self, metrics: &Metrics, lost: &BTreeSet<NodeId>) -> Due {
+    fn election_deadline(
+        &self,
+        metrics: &Metrics,
+        unreachable: &BTreeSet<NodeId>,
+    ) -> ElectionDeadline {
         if metrics.running_state.is_err() || metrics.state == ServerState::Shutdown {
-            return Due::Over;
+            return ElectionDeadline::Stopped;
         }
         let members = metrics.membership_config.membership();
-        let votes = members.voter_ids().any(|id| id == metrics.id);
-        if !votes || metrics.state == ServerState::Leader {
-            return Due::Never;
+        let is_voter = members.voter_ids().any(|id| id == metrics.id);
+        if !is_voter || metrics.state == ServerState::Leader {
+            return ElectionDeadline::Never;
         }
-        let heard_at = self.local.contact.leader_at();
+        let last_contact = self.local.contact.last_leader_contact();
         if members.voter_ids().count() == 1 {
-            return Due::At(heard_at);
+            return ElectionDeadline::At(last_contact);
         }
         // An uncommitted vote is for a candidate: there is no leader.
         let leader = Some(metrics.vote.leader_id.node_id).filter(|_| metrics.vote.is_committed());
         let node = leader.and_then(|leader| members.get_node(&leader));
-        let is_connected = node.is_some_and(|node| !lost.contains(node));
-        Due::At(heard_at + self.patience(is_connected))
+        let is_connected = node.is_some_and(|node| !unreachable.contains(node));
+        ElectionDeadline::At(last_contact + self.election_timeout(is_connected))
     }
 
-    fn patience(&self, is_connected: bool) -> Duration {
-        let syncs = self.local.log.election_syncs();
-        self.local.timing.patience(is_connected).max(syncs)
+    fn election_timeout(&self, is_connected: bool) -> Duration {
+        let sync_time = self.local.log.election_sync_time();
+        self.local
+            .timing
+            .election_timeout(is_connected)
+            .max(sync_time)
     }
 
     /// Sends a pre-vote request to the voters, and starts an election if a majority grants it.
     async fn campaign(&self) {
-        let before = self.local.contact.leader_at();
-        if !self.local.log.syncs_within(self.local.timing.election_max)
-            || !self.wins_pre_vote().await
+        let before = self.local.contact.last_leader_contact();
+        if !self
+            .local
+            .log
+            .can_sync_in_time(self.local.timing.election_max)
+            || !self.run_pre_vote().await
         {
             return;
         }
         // Another candidate was faster, or the leader has returned.
-        if self.local.contact.leader_at() != before {
+        if self.local.contact.last_leader_contact() != before {
             return;
         }
-        self.local.contact.note_leader();
+        self.local.contact.record_leader_contact();
         // An error means that the group has stopped. The next round notices that.
         let _ = self.local.raft.trigger().elect().await;
         // openraft syncs the replica's own vote before it asks for others. The wait for their answers begins here.
         let _ = self.local.raft.with_raft_state(|_| ()).await;
-        self.local.contact.note_leader();
+        self.local.contact.record_leader_contact();
     }
 
     /// Whether a majority of the voters grants this replica a pre-vote.
-    async fn wins_pre_vote(&self) -> bool {
+    async fn run_pre_vote(&self) -> bool {
         let (request, members) = {
             let metrics = self.local.raft.metrics();
             let metrics = metrics.borrow();
@@ -120,12 +132,12 @@ impl Candidate {
         };
         let me = self.remotes.me;
         let mut granted = BTreeSet::from([me]);
-        let mut responses: FuturesUnordered<_> = others(&members, me)
+        let mut responses: FuturesUnordered<_> = other_voters(&members, me)
             .into_iter()
             .map(|(id, node)| {
-                let (other, request) = (self.remotes.get(id, node), &request);
+                let (remote, request) = (self.remotes.get(id, node), &request);
                 async move {
-                    let response = other
+                    let response = remote
                         .pre_vote(request, self.local.timing.election_min)
                         .await;
                     response
@@ -145,31 +157,34 @@ impl Candidate {
         }
     }
 
-    fn draw(&self, below: Duration) -> Duration {
-        let micros = u64::try_from(below.as_micros()).unwrap_or(u64::MAX);
+    fn random_duration(&self, max: Duration) -> Duration {
+        let micros = u64::try_from(max.as_micros()).unwrap_or(u64::MAX);
         Duration::from_micros(random_below(micros))
     }
 }
 
 /// When a replica should send its next pre-vote request.
-enum Due {
+enum ElectionDeadline {
     /// At this time, if there is no sign of a leader before.
     At(Instant),
     /// Not at all: the replica leads, or has no vote.
     Never,
     /// The group has ended.
-    Over,
+    Stopped,
 }
 
-fn others(members: &StoredMembership, me: ReplicaId) -> BTreeMap<ReplicaId, NodeId> {
+fn other_voters(members: &StoredMembership, me: ReplicaId) -> BTreeMap<ReplicaId, NodeId> {
     let voters = members.voter_ids().map(ReplicaId);
-    let at = |id: ReplicaId| Some((id, *members.membership().get_node(&id.0)?));
-    voters.filter(|id| *id != me).filter_map(at).collect()
+    let with_node = |id: ReplicaId| Some((id, *members.membership().get_node(&id.0)?));
+    voters
+        .filter(|id| *id != me)
+        .filter_map(with_node)
+        .collect()
 }
 
 /// Returns when the set of lost nodes changes; never, if its sender is gone.
-async fn changed(lost: &mut watch::Receiver<BTreeSet<NodeId>>) {
-    if lost.changed().await.is_err() {
+async fn changed(unreachable: &mut watch::Receiver<BTreeSet<NodeId>>) {
+    if unreachable.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
 }

@@ -17,50 +17,50 @@ use super::{RaftGroup, Role};
 use crate::peer::{Lane, Peers};
 
 /// The heartbeats for one node, each with the group that sends it.
-type Told = Vec<(Arc<RaftGroup>, Heartbeat)>;
+type HeartbeatBatch = Vec<(Arc<RaftGroup>, Heartbeat)>;
 
 /// Sends the heartbeats of these groups, and does not wait for the answers.
 pub async fn send(groups: impl IntoIterator<Item = Arc<RaftGroup>>, peers: &Arc<dyn Peers>) {
-    let mut calls: BTreeMap<NodeId, Told> = BTreeMap::new();
+    let mut calls: BTreeMap<NodeId, HeartbeatBatch> = BTreeMap::new();
     for group in groups {
-        match group.heartbeats() {
+        match group.due_heartbeats() {
             Some(heartbeats) => {
                 for (node, heartbeat) in heartbeats {
-                    let told = calls.entry(node).or_default();
-                    told.push((Arc::clone(&group), heartbeat));
+                    let batch = calls.entry(node).or_default();
+                    batch.push((Arc::clone(&group), heartbeat));
                 }
             }
-            None => group.speak().await,
+            None => group.trigger_core_heartbeat().await,
         }
     }
-    for (node, told) in calls {
-        tokio::spawn(tell(Arc::clone(peers), node, told));
+    for (node, batch) in calls {
+        tokio::spawn(send_batch(Arc::clone(peers), node, batch));
     }
 }
 
 impl RaftGroup {
     /// The heartbeats that this group has to send now, and their target nodes; `None` if openraft's core must send them. A
     /// replica that has just answered gets none: the entries that it answered have already shown it that the leader is there.
-    fn heartbeats(&self) -> Option<Vec<(NodeId, Heartbeat)>> {
-        let term = match &*self.lead.borrow() {
-            lead if lead.role == Role::Leader => lead.term,
+    fn due_heartbeats(&self) -> Option<Vec<(NodeId, Heartbeat)>> {
+        let term = match &*self.leader_info.borrow() {
+            leader_info if leader_info.role == Role::Leader => leader_info.term,
             _ => return Some(Vec::new()),
         };
         if let Some(index) = self.state.needed_from() {
             self.contact.set_needed_from(index);
         }
-        let silent = self.contact.silent(self.timing.heartbeat / 2);
+        let silent = self.contact.silent_members(self.timing.heartbeat / 2);
         if silent.is_empty() {
             return Some(Vec::new());
         }
-        let (lately, timing) = (self.timing.quorum_silence_max(), self.timing);
-        let is_well = self.contact.quorum_silence() < lately
+        let (contact_window, timing) = (self.timing.quorum_silence_max(), self.timing);
+        let is_healthy = self.contact.quorum_silence() < contact_window
             && self
                 .contact
-                .cores_answered(lately, timing.core_silence_max())
-            && self.log.syncs_within(timing.heartbeat);
+                .have_cores_responded(contact_window, timing.core_silence_max())
+            && self.log.can_sync_in_time(timing.heartbeat);
         // If every replica acts on committed entries, the core sends the heartbeats: they report each commit at once.
-        if !is_well || self.is_watched_everywhere {
+        if !is_healthy || self.is_watched_everywhere {
             return None;
         }
         let needed_from = self.contact.needed_from();
@@ -77,52 +77,52 @@ impl RaftGroup {
     }
 
     /// Makes openraft's core send a heartbeat to all members. Returns at once.
-    async fn speak(&self) {
+    async fn trigger_core_heartbeat(&self) {
         // An error means that the group has stopped. Then no heartbeat is needed.
         let _ = self.raft.trigger().heartbeat().await;
     }
 }
 
 /// Errors are ignored here. A dead node is detected by the age of its last answer.
-async fn tell(peers: Arc<dyn Peers>, node: NodeId, told: Told) {
-    let (groups, heartbeats): (Vec<Arc<RaftGroup>>, Vec<_>) = told.into_iter().unzip();
+async fn send_batch(peers: Arc<dyn Peers>, node: NodeId, batch: HeartbeatBatch) {
+    let (groups, heartbeats): (Vec<Arc<RaftGroup>>, Vec<_>) = batch.into_iter().unzip();
     // After this time the followers may have another leader, and the answer is of no use.
-    let within = groups.iter().map(|group| group.timing.election_min).max();
+    let timeout = groups.iter().map(|group| group.timing.election_min).max();
     let request = Request {
         request: Some(request::Request::Heartbeats(Heartbeats {
             heartbeats: heartbeats.clone(),
         })),
     };
     let response = peers
-        .call(node, Lane::Control, within.unwrap_or_default(), request)
+        .call(node, Lane::Control, timeout.unwrap_or_default(), request)
         .await;
     let Some(response::Response::Heartbeats(response)) = response.ok().and_then(|a| a.response)
     else {
         return;
     };
-    let lacking: BTreeSet<u64> = response.needs_append.into_iter().collect();
+    let needs_append: BTreeSet<u64> = response.needs_append.into_iter().collect();
     for (group, heartbeat) in groups.into_iter().zip(heartbeats) {
-        if lacking.contains(&heartbeat.replica) {
-            group.speak().await
+        if needs_append.contains(&heartbeat.replica) {
+            group.trigger_core_heartbeat().await
         } else {
-            group.contact.note_answer(ReplicaId(heartbeat.replica))
+            group.contact.record_response(ReplicaId(heartbeat.replica))
         }
     }
 }
 
 /// Processes the heartbeats that another node has sent to these groups.
-pub fn hear(
+pub fn handle(
     groups: impl IntoIterator<Item = Arc<RaftGroup>>,
     heartbeats: &Heartbeats,
 ) -> HeartbeatsResponse {
     let groups = groups.into_iter().map(|group| (group.replica().0, group));
     let groups: BTreeMap<u64, Arc<RaftGroup>> = groups.collect();
     let heartbeats = heartbeats.heartbeats.iter();
-    let lacking = heartbeats.filter(|heartbeat| {
+    let needs_append = heartbeats.filter(|heartbeat| {
         let group = groups.get(&heartbeat.replica);
-        !group.is_some_and(|group| group.follower.hear(heartbeat))
+        !group.is_some_and(|group| group.follower.handle_heartbeat(heartbeat))
     });
     HeartbeatsResponse {
-        needs_append: lacking.map(|heartbeat| heartbeat.replica).collect(),
+        needs_append: needs_append.map(|heartbeat| heartbeat.replica).collect(),
     }
 }

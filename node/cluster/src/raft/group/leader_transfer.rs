@@ -23,25 +23,25 @@ impl RaftGroup {
     /// the death of a leader. On slow disks there is time for the last entry to reach the target, and for the target's
     /// election.
     #[must_use]
-    pub fn hand_over_max(&self) -> Duration {
-        self.timing.patience(true) + self.log.election_syncs() * 2
+    pub fn leader_transfer_timeout(&self) -> Duration {
+        self.timing.election_timeout(true) + self.log.election_sync_time() * 2
     }
 
     /// Returns true when `target` has all entries of this leader's log, and false when this replica does not lead or no longer
     /// leads. Unless proposals are paused, it may never return.
-    pub async fn caught_up(&self, target: ReplicaId) -> bool {
+    pub async fn wait_until_caught_up(&self, target: ReplicaId) -> bool {
         let mut state = self.state();
-        let reached = state
-            .wait_for(|state| state.role != Role::Leader || state.caught_up(target))
+        let result = state
+            .wait_for(|state| state.role != Role::Leader || state.is_caught_up(target))
             .await;
-        reached.is_ok_and(|state| state.role == Role::Leader)
+        result.is_ok_and(|state| state.role == Role::Leader)
     }
 
     /// Whether `target` has answered this replica within the longest election time-out. A leader sends several heartbeats in
     /// that time, so a replica that has not answered is dead, cut off or frozen.
     #[must_use]
-    pub fn hears(&self, target: ReplicaId) -> bool {
+    pub fn is_responsive(&self, target: ReplicaId) -> bool {
         self.contact
-            .answered_within(target, self.timing.election_max)
+            .has_recent_response(target, self.timing.election_max)
     }
 }

@@ -31,24 +31,24 @@ pub enum ChangeError {
 
 /// The copies that a shard should have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Copies {
+pub struct DesiredReplicas {
     /// The replicas and their nodes, the preferred leader first.
-    pub all: Vec<(ReplicaId, NodeId)>,
+    pub replicas: Vec<(ReplicaId, NodeId)>,
     /// The one of them that is on its way. Until it has caught up, no other replica loses its vote or is removed.
-    pub new: Option<ReplicaId>,
+    pub incoming: Option<ReplicaId>,
 }
 
 /// One step towards the copies that a shard should have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipStep {
     /// Add this replica, without a vote.
     Add(ReplicaId, NodeId),
     /// Wait until this replica has caught up.
-    Await(ReplicaId),
+    AwaitCatchUp(ReplicaId),
     /// Let these replicas vote, and no others.
     SetVoters(BTreeSet<ReplicaId>),
     /// Hand the leadership over to a voter that stays.
-    HandOver,
+    TransferLeader,
     /// Remove these replicas.
     Remove(BTreeSet<ReplicaId>),
     /// Nothing is left to do.
@@ -67,44 +67,45 @@ pub struct Members {
     /// The voters are changing. A former leader may have left the change half done.
     pub is_changing: bool,
     /// The replicas without a vote that answer and have caught up.
-    pub near: BTreeSet<ReplicaId>,
+    pub caught_up: BTreeSet<ReplicaId>,
 }
 
 impl Members {
     /// What the leader does next, so that the shard gets these copies. A copy that has not caught up delays only the steps that
     /// need it.
     #[must_use]
-    pub fn next_step(&self, copies: &Copies) -> Step {
-        let mut all = copies.all.iter();
-        if let Some((id, node)) = all.find(|(id, _)| !self.all.contains(id)) {
-            return Step::Add(*id, *node);
+    pub fn next_step(&self, desired: &DesiredReplicas) -> MembershipStep {
+        let mut replicas = desired.replicas.iter();
+        if let Some((id, node)) = replicas.find(|(id, _)| !self.all.contains(id)) {
+            return MembershipStep::Add(*id, *node);
         }
-        let voters = placement::voters(&copies.all).iter();
+        let voters = placement::voters(&desired.replicas).iter();
         let voters: BTreeSet<ReplicaId> = voters.map(|(id, _)| *id).collect();
         // A voter need not catch up: it may be down, and then the others are a majority.
-        let is_late = |id: &&ReplicaId| !self.voters.contains(id) && !self.near.contains(id);
-        if let Some(late) = copies.new.iter().chain(&voters).find(is_late) {
-            return Step::Await(*late);
+        let is_lagging =
+            |id: &&ReplicaId| !self.voters.contains(id) && !self.caught_up.contains(id);
+        if let Some(lagging) = desired.incoming.iter().chain(&voters).find(is_lagging) {
+            return MembershipStep::AwaitCatchUp(*lagging);
         }
         if !voters.contains(&self.leader) {
             return if self.voters.is_disjoint(&voters) {
                 // No voter stays, so the next leader gets its vote before this one loses its own.
-                Step::SetVoters(&self.voters | &voters)
+                MembershipStep::SetVoters(&self.voters | &voters)
             } else {
-                Step::HandOver
+                MembershipStep::TransferLeader
             };
         }
         if self.is_changing || self.voters != voters {
-            return Step::SetVoters(voters);
+            return MembershipStep::SetVoters(voters);
         }
-        let gone = self.all.iter().copied();
-        let gone: BTreeSet<ReplicaId> = gone
-            .filter(|id| copies.all.iter().all(|(copy, _)| copy != id))
+        let removed = self.all.iter().copied();
+        let removed: BTreeSet<ReplicaId> = removed
+            .filter(|id| desired.replicas.iter().all(|(replica, _)| replica != id))
             .collect();
-        if gone.is_empty() {
-            Step::Done
+        if removed.is_empty() {
+            MembershipStep::Done
         } else {
-            Step::Remove(gone)
+            MembershipStep::Remove(removed)
         }
     }
 }
@@ -112,66 +113,71 @@ impl Members {
 impl RaftGroup {
     /// What this replica does next as the leader, so that the shard gets these copies.
     #[must_use]
-    pub fn next_step(&self, copies: &Copies) -> Step {
-        let state = self.state().now();
+    pub fn next_step(&self, desired: &DesiredReplicas) -> MembershipStep {
+        let state = self.state().current();
         let members = Members {
             leader: self.replica,
             all: state.members.keys().copied().collect(),
             voters: state.voters.iter().copied().collect(),
-            is_changing: state.voters_change,
-            near: state
+            is_changing: state.is_joint,
+            caught_up: state
                 .members
                 .keys()
                 .copied()
-                .filter(|id| self.is_near(&state, *id))
+                .filter(|id| self.is_promotable(&state, *id))
                 .collect(),
         };
-        members.next_step(copies)
+        members.next_step(desired)
     }
 
     /// Changes the members by one step. New replicas need not be open yet.
     ///
     /// # Errors
     /// [`ChangeError`].
-    pub async fn take_step(&self, step: Step) -> Result<(), ChangeError> {
-        let numbers = |ids: BTreeSet<ReplicaId>| ids.into_iter().map(|id| id.0).collect();
+    pub async fn apply_step(&self, step: MembershipStep) -> Result<(), ChangeError> {
+        let raw_ids = |ids: BTreeSet<ReplicaId>| ids.into_iter().map(|id| id.0).collect();
         let change = match step {
-            Step::Add(id, node) => ChangeMembers::AddNodes(BTreeMap::from([(id.0, node)])),
-            Step::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(numbers(voters)),
-            Step::Remove(gone) => ChangeMembers::RemoveNodes(numbers(gone)),
-            Step::Await(_) | Step::HandOver | Step::Done => return Ok(()),
+            MembershipStep::Add(id, node) => {
+                ChangeMembers::AddNodes(BTreeMap::from([(id.0, node)]))
+            }
+            MembershipStep::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(raw_ids(voters)),
+            MembershipStep::Remove(removed) => ChangeMembers::RemoveNodes(raw_ids(removed)),
+            MembershipStep::AwaitCatchUp(_)
+            | MembershipStep::TransferLeader
+            | MembershipStep::Done => return Ok(()),
         };
         // A replica that loses its vote stays a learner until it is removed.
-        let written = self.raft.change_membership(change, true).await;
-        let written = written.map_err(|error| match error {
+        let response = self.raft.change_membership(change, true).await;
+        let response = response.map_err(|error| match error {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
             RaftError::APIError(ClientWriteError::ChangeMembershipError(_)) => ChangeError::Busy,
             RaftError::Fatal(_) => ChangeError::Stopped,
         })?;
         // Wait until the state shows the new members.
         let mut state = self.state();
-        let index = Some(written.log_id.index);
-        let seen =
+        let index = Some(response.log_id.index);
+        let applied =
             state.wait_for(|state| state.role != Role::Leader || state.last_applied >= index);
-        seen.await.map_err(|_| ChangeError::Stopped)?;
+        applied.await.map_err(|_| ChangeError::Stopped)?;
         Ok(())
     }
 
     /// Waits until a replica has caught up with this leader, but only for this time. Returns whether this replica still leads.
-    pub async fn comes_near(&self, id: ReplicaId, within: Duration) -> bool {
+    pub async fn wait_for_learner(&self, id: ReplicaId, timeout: Duration) -> bool {
         let mut state = self.state();
-        let near = state.wait_for(|state| state.role != Role::Leader || self.is_near(state, id));
-        match tokio::time::timeout(within, near).await {
+        let caught_up =
+            state.wait_for(|state| state.role != Role::Leader || self.is_promotable(state, id));
+        match tokio::time::timeout(timeout, caught_up).await {
             Ok(state) => state.is_ok_and(|state| state.role == Role::Leader),
             Err(_) => true,
         }
     }
 
     /// A dead replica is not near, even if it lacked nothing when it last answered.
-    fn is_near(&self, state: &State, id: ReplicaId) -> bool {
+    fn is_promotable(&self, state: &State, id: ReplicaId) -> bool {
         let matched = state.matched.get(&id).copied().flatten();
-        let lacks_little =
+        let is_caught_up =
             matched.is_some_and(|matched| Some(matched + VOTER_LAG_MAX) >= state.last_log);
-        lacks_little && self.hears(id)
+        is_caught_up && self.is_responsive(id)
     }
 }

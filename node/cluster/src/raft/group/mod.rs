@@ -35,16 +35,16 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-pub use self::members::{ChangeError, Copies, Members, Step};
+pub use self::members::{ChangeError, DesiredReplicas, Members, MembershipStep};
 use self::state::RestartPoint;
-pub use self::state::{Failed, Lead, LogEnd, Role, State, StateWatch};
+pub use self::state::{GroupFailure, LeaderInfo, LogEnd, Role, State, StateWatch};
 use super::adapter::{self, LinkFactory, StateMachine};
-use super::apply::{Applier, EffectSink, States, View};
+use super::apply::{Applier, EffectSink, StateGenerations, View};
 use super::election::{Candidate, Voter};
-use super::error::{FoundError, ProposeError, ReadError, failure};
-use super::log::{Collector, LogStore};
-use super::replication::{Contact, Follower, Local, Remotes};
-use super::snapshot::{Export, Receiving, SnapshotLimits, SnapshotReceiver};
+use super::error::{InitError, ProposeError, ReadError, failure};
+use super::log::{LogStore, PurgeTracker};
+use super::replication::{Follower, LastContact, Local, Remotes};
+use super::snapshot::{Export, ReceiveProgress, SnapshotLimits, SnapshotReceiver};
 use super::timing::Timing;
 use super::types::{BatchBytes, Payload, Raft};
 use crate::peer::Peers;
@@ -69,7 +69,7 @@ pub struct GroupConfig {
     /// How many bytes of the newest log entries are cached in memory.
     pub log_cache_bytes_max: usize,
     /// The node's rate limit for snapshots.
-    pub pace: Arc<SnapshotLimits>,
+    pub snapshot_limits: Arc<SnapshotLimits>,
     /// Takes the effects of applied entries; see [`EffectSink`].
     pub effects: EffectSink,
 }
@@ -79,29 +79,29 @@ pub struct RaftGroup {
     replica: ReplicaId,
     pub(super) raft: Raft,
     state: StateWatch,
-    lead: watch::Receiver<Lead>,
-    has_gathered: Arc<AtomicBool>,
-    states: Arc<States>,
+    leader_info: watch::Receiver<LeaderInfo>,
+    has_deferred: Arc<AtomicBool>,
+    states: Arc<StateGenerations>,
     log: LogStore,
     follower: Follower,
     voter: Voter,
     snapshots: SnapshotReceiver,
-    collector: Mutex<Collector>,
-    contact: Contact,
+    purge_tracker: Mutex<PurgeTracker>,
+    contact: LastContact,
     timing: Timing,
     /// See [`Machine::is_watched_everywhere`].
     is_watched_everywhere: bool,
     /// Updates `lead`.
-    following: JoinHandle<()>,
+    leader_watch_task: JoinHandle<()>,
     /// Starts elections.
-    candidate: JoinHandle<()>,
+    election_task: JoinHandle<()>,
 }
 
 /// Pause before a failed quorum check is repeated, for followers with slow disks.
-const READ_AGAIN: Duration = Duration::from_millis(10);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Among so many entries at the end of the log, [`RaftGroup::log_end`] looks for a batch. Elections and changes of members add others.
-const NEWEST_ENTRIES: u64 = 16;
+const LOG_END_SCAN_ENTRIES: u64 = 16;
 
 impl RaftGroup {
     /// Reads the position of the replica's state and the log entries after it, makes both durable, and then joins the group.
@@ -110,7 +110,11 @@ impl RaftGroup {
     /// [`storage::Error::Corrupt`]: the replica is damaged and has to be renewed. Others: the node has to end.
     pub async fn open(config: GroupConfig) -> Result<Self, storage::Error> {
         let replica = config.replica;
-        let states = Arc::new(States::open(config.store.clone(), config.shard, replica)?);
+        let states = Arc::new(StateGenerations::open(
+            config.store.clone(),
+            config.shard,
+            replica,
+        )?);
         let log = LogStore::open(
             replica,
             config.store,
@@ -119,11 +123,11 @@ impl RaftGroup {
             states.progress()?.applied,
         )
         .await?;
-        let is_watched_everywhere = config.machine.is_watched_everywhere();
+        let is_watched_everywhere = config.machine.has_effects_on_all_replicas();
         let applier = Applier::open(replica, states.clone(), config.machine, config.effects)?;
-        let has_gathered = applier.has_gathered();
+        let has_deferred = applier.deferred_flag();
         let machine = StateMachine::new(applier, states.clone(), log.clone());
-        let (contact, timing) = (Contact::new(replica), config.timing);
+        let (contact, timing) = (LastContact::new(replica), config.timing);
         let remotes = Remotes {
             me: replica,
             peers: config.peers,
@@ -133,21 +137,21 @@ impl RaftGroup {
         let links = LinkFactory {
             remotes: remotes.clone(),
             log: log.clone(),
-            pace: config.pace,
+            snapshot_limits: config.snapshot_limits,
         };
-        let restart = RestartPoint::of(&log);
-        let settings = Arc::new(adapter::config(&timing, &config.shard.to_string()));
-        let raft = Raft::new(replica.0, settings, links, log.clone(), machine).await;
+        let restart = RestartPoint::from_log(&log);
+        let raft_config = Arc::new(adapter::config(&timing, &config.shard.to_string()));
+        let raft = Raft::new(replica.0, raft_config, links, log.clone(), machine).await;
         let raft = raft.map_err(|fatal| {
-            log.fault()
-                .first()
+            log.first_error()
+                .get()
                 .unwrap_or_else(|| storage::Error::Corrupt {
                     what: "log and state",
                     detail: fatal.to_string(),
                 })
         })?;
-        let (lead, follow) = state::follow(&raft, contact.clone(), restart);
-        let state = StateWatch::new(&raft, states.clone(), log.fault().clone(), restart);
+        let (leader_info, watch_leader) = state::watch_leadership(&raft, contact.clone(), restart);
+        let state = StateWatch::new(&raft, states.clone(), log.first_error().clone(), restart);
         let local = Local {
             raft,
             log,
@@ -163,12 +167,12 @@ impl RaftGroup {
             follower: Follower::new(local.clone()),
             voter: Voter(local.clone()),
             snapshots: SnapshotReceiver::new(local.clone(), states.clone()),
-            collector: Mutex::new(Collector::new(local.log.extent())),
-            following: tokio::spawn(follow),
-            candidate: tokio::spawn(candidate.run()),
+            purge_tracker: Mutex::new(PurgeTracker::new(local.log.extent())),
+            leader_watch_task: tokio::spawn(watch_leader),
+            election_task: tokio::spawn(candidate.run()),
             state,
-            lead,
-            has_gathered,
+            leader_info,
+            has_deferred,
             states,
             raft: local.raft,
             log: local.log,
@@ -189,9 +193,9 @@ impl RaftGroup {
     ///
     /// # Errors
     /// [`FoundError`].
-    pub async fn initialize(&self, members: BTreeMap<ReplicaId, NodeId>) -> Result<(), FoundError> {
+    pub async fn initialize(&self, members: BTreeMap<ReplicaId, NodeId>) -> Result<(), InitError> {
         if !members.contains_key(&self.replica) {
-            return Err(FoundError::NotAMember);
+            return Err(InitError::NotAMember);
         }
         let members: BTreeMap<u64, NodeId> = members
             .into_iter()
@@ -200,9 +204,9 @@ impl RaftGroup {
         match self.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
-                Err(FoundError::NotAMember)
+                Err(InitError::NotAMember)
             }
-            Err(RaftError::Fatal(_)) => Err(FoundError::Stopped),
+            Err(RaftError::Fatal(_)) => Err(InitError::Stopped),
         }
     }
 
@@ -212,14 +216,14 @@ impl RaftGroup {
     /// # Errors
     /// [`ProposeError`].
     pub async fn propose(&self, batch: Bytes) -> Result<Vec<Outcome>, ProposeError> {
-        let over = self.leadership_ends();
+        let leadership_ended = self.wait_for_leadership_end();
         let response = self.raft.client_write_ff(BatchBytes(batch)).await;
         let response = response.map_err(|_| ProposeError::Stopped)?;
         let response = tokio::select! {
             biased;
             response = response => response,
             // openraft never answers a proposal if an installed snapshot has replaced its log entry.
-            () = over => return Err(ProposeError::Unknown),
+            () = leadership_ended => return Err(ProposeError::Unknown),
         };
         match response {
             Ok(Ok(written)) => Ok(written.data.0),
@@ -234,16 +238,18 @@ impl RaftGroup {
     }
 
     /// Completes when the current leadership of this replica ends, or when a newer term begins.
-    fn leadership_ends(&self) -> impl Future<Output = ()> + use<> {
-        let mut lead = self.lead();
-        let (led, term) = {
-            let lead = lead.borrow_and_update();
-            (lead.role == Role::Leader, lead.term)
+    fn wait_for_leadership_end(&self) -> impl Future<Output = ()> + use<> {
+        let mut leader_info = self.leader_info();
+        let (was_leader, term) = {
+            let leader_info = leader_info.borrow_and_update();
+            (leader_info.role == Role::Leader, leader_info.term)
         };
         async move {
-            let over = |now: &Lead| now.term > term || led && now.role != Role::Leader;
+            let has_ended = |current: &LeaderInfo| {
+                current.term > term || was_leader && current.role != Role::Leader
+            };
             // If the group has stopped, openraft answers the proposal itself.
-            if lead.wait_for(over).await.is_err() {
+            if leader_info.wait_for(has_ended).await.is_err() {
                 std::future::pending().await
             }
         }
@@ -257,11 +263,11 @@ impl RaftGroup {
     /// [`ReadError`].
     pub async fn confirm_read(&self) -> Result<(), ReadError> {
         // openraft waits only one heartbeat interval, and a follower does not answer while it syncs entries.
-        let until = Instant::now() + self.log.election_syncs();
+        let deadline = Instant::now() + self.log.election_sync_time();
         loop {
             match self.confirm_once().await {
-                Err(ReadError::NoQuorum) if Instant::now() < until => {
-                    tokio::time::sleep(READ_AGAIN).await;
+                Err(ReadError::NoQuorum) if Instant::now() < deadline => {
+                    tokio::time::sleep(READ_RETRY_DELAY).await;
                 }
                 confirmed => return confirmed,
             }
@@ -270,7 +276,7 @@ impl RaftGroup {
 
     async fn confirm_once(&self) -> Result<(), ReadError> {
         match self.raft.ensure_linearizable().await {
-            Ok(_) => self.own_term_is_applied().await,
+            Ok(_) => self.wait_for_own_term_applied().await,
             Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to))) => {
                 Err(ReadError::NotLeader {
                     hint: to.leader_node,
@@ -285,18 +291,20 @@ impl RaftGroup {
 
     /// Waits until the state contains an entry of this leader's own term. openraft does not check this for a leader that was
     /// restarted within its term, and its state may lack entries that it committed before the restart.
-    async fn own_term_is_applied(&self) -> Result<(), ReadError> {
-        let mut lead = self.lead();
-        let applied = lead.wait_for(|lead| lead.role != Role::Leader || lead.applied_own_term);
-        let within = self.timing.election_max.max(self.log.election_syncs());
-        let applied = tokio::time::timeout(within, applied).await;
-        let lead = applied
+    async fn wait_for_own_term_applied(&self) -> Result<(), ReadError> {
+        let mut leader_info = self.leader_info();
+        let applied = leader_info.wait_for(|leader_info| {
+            leader_info.role != Role::Leader || leader_info.applied_own_term
+        });
+        let timeout = self.timing.election_max.max(self.log.election_sync_time());
+        let applied = tokio::time::timeout(timeout, applied).await;
+        let leader_info = applied
             .map_err(|_| ReadError::NoQuorum)?
             .map_err(|_| ReadError::Stopped)?;
-        match lead.role {
+        match leader_info.role {
             Role::Leader => Ok(()),
             _ => Err(ReadError::NotLeader {
-                hint: lead.leader.map(|(_, node)| node),
+                hint: leader_info.leader.map(|(_, node)| node),
             }),
         }
     }
@@ -313,15 +321,15 @@ impl RaftGroup {
     /// # Errors
     /// Errors of the store, and damage to the state.
     pub fn export(&self) -> Result<Export, storage::Error> {
-        let frozen = self.states.freeze()?;
-        Ok(Export::new(frozen, self.timing.snapshot_life))
+        let snapshot = self.states.snapshot()?;
+        Ok(Export::new(snapshot, self.timing.snapshot_lifetime))
     }
 
     /// The state as it was after the newest entry with a `Compare` command, once. Call it regularly: the state is frozen until then.
     #[must_use]
-    pub fn take_compared(&self) -> Option<Export> {
-        let frozen = self.states.take_compared()?;
-        Some(Export::new(frozen, self.timing.snapshot_life))
+    pub fn take_check_snapshot(&self) -> Option<Export> {
+        let snapshot = self.states.take_check_snapshot()?;
+        Some(Export::new(snapshot, self.timing.snapshot_lifetime))
     }
 
     /// The current state of this group, and a way to wait for changes.
@@ -332,8 +340,8 @@ impl RaftGroup {
 
     /// The current leader of this group, and a way to wait for changes.
     #[must_use]
-    pub fn lead(&self) -> watch::Receiver<Lead> {
-        self.lead.clone()
+    pub fn leader_info(&self) -> watch::Receiver<LeaderInfo> {
+        self.leader_info.clone()
     }
 
     /// How many entries this replica has still to apply, of those in its log and those that a leader has reported as committed.
@@ -341,14 +349,14 @@ impl RaftGroup {
     /// until a majority has answered. A replica that led before a restart leads again at once, with an unknown lag.
     #[must_use]
     pub fn lag_entries(&self) -> Option<u64> {
-        let state = self.state.now();
-        let own = state.last_log.unwrap_or_default();
-        let known = match (state.role, self.follower.known_committed()) {
-            (Role::Leader, _) if state.quorum_age.is_some() => own,
+        let state = self.state.current();
+        let last_index = state.last_log.unwrap_or_default();
+        let highest_index = match (state.role, self.follower.known_committed()) {
+            (Role::Leader, _) if state.quorum_age.is_some() => last_index,
             (Role::Leader, _) | (_, 0) => return None,
-            (_, committed) => own.max(committed),
+            (_, committed) => last_index.max(committed),
         };
-        Some(known.saturating_sub(state.last_applied.unwrap_or_default()))
+        Some(highest_index.saturating_sub(state.last_applied.unwrap_or_default()))
     }
 
     /// How far this replica's log reaches.
@@ -359,7 +367,7 @@ impl RaftGroup {
         let Some(last) = self.log.last() else {
             return Ok(LogEnd::default());
         };
-        let first = last.index.saturating_sub(NEWEST_ENTRIES);
+        let first = last.index.saturating_sub(LOG_END_SCAN_ENTRIES);
         let entries = self.log.read(first..=last.index, usize::MAX)?;
         let newest_ms = entries.iter().rev().find_map(|entry| match &entry.payload {
             Payload::Normal(BatchBytes(bytes)) => Some(Batch::decode(&bytes[..]).ok()?.time_ms),
@@ -374,14 +382,14 @@ impl RaftGroup {
 
     /// Received appends that are not answered yet.
     #[must_use]
-    pub fn waiting_appends(&self) -> usize {
-        self.follower.waiting_appends()
+    pub fn pending_appends(&self) -> usize {
+        self.follower.pending_appends()
     }
 
     /// The snapshot that this replica is receiving, if any.
     #[must_use]
-    pub fn receiving(&self) -> Option<Receiving> {
-        self.snapshots.receiving()
+    pub fn incoming_snapshot(&self) -> Option<ReceiveProgress> {
+        self.snapshots.progress()
     }
 
     /// Answers a request of another replica. A request for a different replica id is rejected: a message for a removed replica
@@ -395,11 +403,15 @@ impl RaftGroup {
             return Err(failure(Reason::NoReplica, message));
         }
         let body = match request.body {
-            Some(Body::Append(bytes)) => self.follower.append(bytes, request.needed_from).await,
-            Some(Body::Vote(bytes)) => self.voter.vote(bytes).await,
-            Some(Body::PreVote(bytes)) => self.voter.pre_vote(bytes),
+            Some(Body::Append(bytes)) => {
+                self.follower
+                    .handle_append(bytes, request.needed_from)
+                    .await
+            }
+            Some(Body::Vote(bytes)) => self.voter.handle_vote(bytes).await,
+            Some(Body::PreVote(bytes)) => self.voter.handle_pre_vote(bytes),
             // Boxed, because it is rare and large: inline, the future of every append would be as large.
-            Some(Body::SnapshotChunk(bytes)) => Box::pin(self.snapshots.chunk(bytes)).await,
+            Some(Body::SnapshotChunk(bytes)) => Box::pin(self.snapshots.handle_chunk(bytes)).await,
             None => Err(failure(Reason::Internal, "an empty request")),
         };
         Ok(RaftResponse { body: body? })
@@ -409,10 +421,10 @@ impl RaftGroup {
     /// counts only the answers: its own heartbeats do not show that it is connected.
     #[must_use]
     pub fn silence(&self) -> Duration {
-        let majority = self.contact.quorum_silence();
-        match self.lead.borrow().role {
-            Role::Leader => majority,
-            _ => majority.min(self.contact.leader_at().elapsed()),
+        let quorum_silence = self.contact.quorum_silence();
+        match self.leader_info.borrow().role {
+            Role::Leader => quorum_silence,
+            _ => quorum_silence.min(self.contact.last_leader_contact().elapsed()),
         }
     }
 
@@ -434,7 +446,7 @@ impl RaftGroup {
 impl Drop for RaftGroup {
     fn drop(&mut self) {
         self.states.close();
-        self.following.abort();
-        self.candidate.abort();
+        self.leader_watch_task.abort();
+        self.election_task.abort();
     }
 }

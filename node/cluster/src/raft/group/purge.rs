@@ -6,12 +6,12 @@ use std::time::Duration;
 use roost_state::storage;
 use tokio::time::Instant;
 
-use super::super::log::Keep;
+use super::super::log::LogRetention;
 use super::super::types::Metrics;
 use super::RaftGroup;
 
 /// How long a log purge waits until openraft has noted the current snapshot.
-const LOOK_MAX: Duration = Duration::from_secs(5);
+const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 impl RaftGroup {
     /// Applies the entries that this replica deferred as a follower, and purges log entries that all replicas have. Call it
@@ -22,7 +22,7 @@ impl RaftGroup {
     /// As [`RaftGroup::collect`].
     pub async fn catch_up(&self) -> Result<(), storage::Error> {
         let purged = self.purge(None).await?;
-        if purged.is_none() && self.has_gathered.load(Ordering::Relaxed) {
+        if purged.is_none() && self.has_deferred.load(Ordering::Relaxed) {
             // openraft's snapshot call applies all deferred entries first. An error ends the group and is visible in its state.
             let _ = self.raft.get_snapshot().await;
         }
@@ -35,45 +35,48 @@ impl RaftGroup {
     ///
     /// # Errors
     /// What the store reports while generations that were replaced or never finished are removed.
-    pub async fn collect(&self, keep: Keep) -> Result<Option<u64>, storage::Error> {
-        self.purge(Some(keep)).await
+    pub async fn enforce_retention(
+        &self,
+        retention: LogRetention,
+    ) -> Result<Option<u64>, storage::Error> {
+        self.purge(Some(retention)).await
     }
 
-    async fn purge(&self, keep: Option<Keep>) -> Result<Option<u64>, storage::Error> {
-        self.snapshots.forget_silent().await?;
+    async fn purge(&self, retention: Option<LogRetention>) -> Result<Option<u64>, storage::Error> {
+        self.snapshots.discard_stalled().await?;
         self.states.sweep()?;
         let (extent, needed_from) = (self.log.extent(), self.contact.needed_from());
         let target = {
-            let mut collector = self.collector.lock();
-            collector.target(extent, needed_from, keep, Instant::now())
+            let mut tracker = self.purge_tracker.lock();
+            tracker.target(extent, needed_from, retention, Instant::now())
         };
         // Only applied entries can be purged. A group that has applied nothing has no snapshot either.
-        let upto = target.min(self.state.now().last_applied);
-        let Some(upto) = upto.filter(|_| upto > extent.purged) else {
+        let up_to = target.min(self.state.current().last_applied);
+        let Some(up_to) = up_to.filter(|_| up_to > extent.purged) else {
             return Ok(None);
         };
         if self.raft.trigger().snapshot().await.is_err() {
             return Ok(None);
         }
-        let wait = self.raft.wait(Some(LOOK_MAX));
-        let looked = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= upto);
+        let wait = self.raft.wait(Some(SNAPSHOT_WAIT_MAX));
+        let has_snapshot = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= up_to);
         if wait
-            .metrics(looked, "openraft has noted the current snapshot")
+            .metrics(has_snapshot, "openraft has noted the current snapshot")
             .await
             .is_err()
         {
             return Ok(None);
         }
-        if self.raft.trigger().purge_log(upto).await.is_err() {
+        if self.raft.trigger().purge_log(up_to).await.is_err() {
             return Ok(None);
         }
-        self.collector.lock().purged(upto);
-        Ok(Some(upto))
+        self.purge_tracker.lock().record_purge(up_to);
+        Ok(Some(up_to))
     }
 
     /// The size of the log, in bytes.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
-        self.collector.lock().kept_bytes(self.log.extent())
+        self.purge_tracker.lock().retained_bytes(self.log.extent())
     }
 }

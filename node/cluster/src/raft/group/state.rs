@@ -10,10 +10,10 @@ use roost_base::types::{NodeId, ReplicaId};
 use roost_state::storage::Error;
 use tokio::sync::watch;
 
-use super::super::apply::States;
-use super::super::error::{Fault, Stopped};
+use super::super::apply::StateGenerations;
+use super::super::error::{FirstError, Stopped};
 use super::super::log::LogStore;
-use super::super::replication::Contact;
+use super::super::replication::LastContact;
 use super::super::types::{LogId, Membership, Metrics, Raft, ServerState, Vote};
 
 /// The current role of a replica.
@@ -33,13 +33,13 @@ pub enum Role {
 
 /// Why a group stopped by itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failed {
+pub enum GroupFailure {
     /// The log or the state is damaged. The replica never votes or acknowledges again, and must be renewed.
     Corrupt(String),
     /// The store failed, or was written by a newer version. The node must end.
     Store(String),
     /// openraft's core ended for another reason, which is a bug. The supervisor may open the group again.
-    Died(String),
+    Crashed(String),
 }
 
 /// The state of a group as this replica knows it.
@@ -69,20 +69,20 @@ pub struct State {
     /// The members with a vote. During a change of members, those of the old and the new set.
     pub voters: Vec<ReplicaId>,
     /// The voters are changing: the old and the new set both count.
-    pub voters_change: bool,
+    pub is_joint: bool,
     /// Index up to which the log has been purged.
     pub purged: Option<u64>,
     /// The generation of the current state. It rises when a snapshot is installed; no effects are emitted for the changes in
     /// that snapshot.
     pub generation: u32,
     /// Set when the group stopped by itself.
-    pub failed: Option<Failed>,
+    pub failure: Option<GroupFailure>,
 }
 
 /// The leader and the voters. These change seldom. Code that runs for every message, or waits for a change of leader, uses this
 /// instead of [`State`], which changes with every entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lead {
+pub struct LeaderInfo {
     /// See [`State::role`].
     pub role: Role,
     /// See [`State::term`].
@@ -92,7 +92,7 @@ pub struct Lead {
     /// See [`State::applied_own_term`].
     pub applied_own_term: bool,
     /// Leader only: a majority has answered since this replica became the leader.
-    pub is_followed: bool,
+    pub has_quorum_ack: bool,
     /// The nodes of [`State::voters`]. A node appears twice while a replica on it is renewed.
     pub voters: Vec<NodeId>,
 }
@@ -109,7 +109,7 @@ pub struct LogEnd {
     pub newest_ms: u64,
 }
 
-impl Lead {
+impl LeaderInfo {
     /// The nodes of the voters, each once.
     #[must_use]
     pub fn voting_nodes(&self) -> BTreeSet<NodeId> {
@@ -120,24 +120,24 @@ impl Lead {
 impl State {
     /// Whether this replica leads and may serve reads and attachments.
     #[must_use]
-    pub fn serves(&self) -> bool {
+    pub fn is_serving(&self) -> bool {
         self.role == Role::Leader && self.applied_own_term
     }
 
     /// Whether a replica's log is so close to this leader's log that it catches up during a short pause in proposals.
     #[must_use]
-    pub fn nearly_caught_up(&self, replica: ReplicaId) -> bool {
+    pub fn is_nearly_caught_up(&self, replica: ReplicaId) -> bool {
         /// As many entries as a follower appends in a few round trips.
-        const NEAR_ENTRIES: u64 = 1_000;
+        const LAG_ENTRIES_MAX: u64 = 1_000;
         let matched = self.matched.get(&replica).copied().flatten();
         self.role == Role::Leader
             && self.last_log.is_some()
-            && matched.map(|index| index + NEAR_ENTRIES) >= self.last_log
+            && matched.map(|index| index + LAG_ENTRIES_MAX) >= self.last_log
     }
 
     /// Whether a replica's log is known to contain all entries of this leader's log.
     #[must_use]
-    pub fn caught_up(&self, replica: ReplicaId) -> bool {
+    pub fn is_caught_up(&self, replica: ReplicaId) -> bool {
         let matched = self.matched.get(&replica).copied().flatten();
         self.role == Role::Leader && self.last_log.is_some() && matched == self.last_log
     }
@@ -158,8 +158,8 @@ pub(super) struct RestartPoint {
 #[derive(Clone)]
 pub struct StateWatch {
     metrics: watch::Receiver<Metrics>,
-    states: Arc<States>,
-    fault: Fault,
+    states: Arc<StateGenerations>,
+    first_error: FirstError,
     restart: RestartPoint,
 }
 
@@ -168,28 +168,28 @@ type ServerMetrics = RaftServerMetrics<u64, NodeId>;
 impl StateWatch {
     pub(super) fn new(
         raft: &Raft,
-        states: Arc<States>,
-        fault: Fault,
+        states: Arc<StateGenerations>,
+        first_error: FirstError,
         restart: RestartPoint,
     ) -> Self {
         let metrics = raft.metrics();
         Self {
             metrics,
             states,
-            fault,
+            first_error,
             restart,
         }
     }
 
     /// The current state.
     #[must_use]
-    pub fn now(&self) -> State {
+    pub fn current(&self) -> State {
         // Check this first: metrics that are read after the end are final.
-        let is_over = self.metrics.has_changed().is_err();
-        let mut state = self.describe(&self.metrics.borrow());
-        if is_over && state.role != Role::Stopped {
+        let is_closed = self.metrics.has_changed().is_err();
+        let mut state = self.build_state(&self.metrics.borrow());
+        if is_closed && state.role != Role::Stopped {
             state.role = Role::Stopped;
-            state.failed = Some(Failed::Died("openraft's core panicked".to_owned()));
+            state.failure = Some(GroupFailure::Crashed("openraft's core panicked".to_owned()));
         }
         state
     }
@@ -198,15 +198,15 @@ impl StateWatch {
     ///
     /// # Errors
     /// [`Stopped`] when it has ended and will never be so.
-    pub async fn wait_for(&mut self, is_so: impl Fn(&State) -> bool) -> Result<State, Stopped> {
+    pub async fn wait_for(&mut self, predicate: impl Fn(&State) -> bool) -> Result<State, Stopped> {
         loop {
             self.metrics.mark_unchanged();
-            let state = self.now();
-            if is_so(&state) {
+            let state = self.current();
+            if predicate(&state) {
                 return Ok(state);
             }
             if self.metrics.changed().await.is_err() {
-                return Some(self.now()).filter(is_so).ok_or(Stopped);
+                return Some(self.current()).filter(predicate).ok_or(Stopped);
             }
         }
     }
@@ -218,14 +218,14 @@ impl StateWatch {
         let members = metrics.membership_config.membership().nodes();
         let mut others = members.filter(|(id, _)| **id != metrics.id);
         let next = |last: Option<u64>| last.map_or(0, |last| last + 1);
-        others.try_fold(next(metrics.last_log_index), |least, (id, _)| {
+        others.try_fold(next(metrics.last_log_index), |lowest, (id, _)| {
             // A new leader's metrics do not contain the other replicas at first. The result is then unknown.
             let matched = replication.get(id)?;
-            Some(least.min(next(matched.map(|id| id.index))))
+            Some(lowest.min(next(matched.map(|id| id.index))))
         })
     }
 
-    fn describe(&self, metrics: &Metrics) -> State {
+    fn build_state(&self, metrics: &Metrics) -> State {
         let membership = metrics.membership_config.membership();
         let role = role(metrics.state);
         let replication = metrics.replication.iter().flatten();
@@ -250,17 +250,17 @@ impl StateWatch {
                 .map(|(id, node)| (ReplicaId(*id), *node))
                 .collect(),
             voters: membership.voter_ids().map(ReplicaId).collect(),
-            voters_change: membership.get_joint_config().len() > 1,
+            is_joint: membership.get_joint_config().len() > 1,
             purged: metrics.purged.map(|id| id.index),
             generation: self.states.home().generation,
-            failed: failure.and_then(|fatal| failed(fatal, &self.fault)),
+            failure: failure.and_then(|fatal| classify_failure(fatal, &self.first_error)),
         }
     }
 }
 
 impl RestartPoint {
     /// Call it before anything is appended.
-    pub(super) fn of(log: &LogStore) -> Self {
+    pub(super) fn from_log(log: &LogStore) -> Self {
         Self {
             vote: log.vote(),
             last_log: log.last().map(|id| id.index),
@@ -280,39 +280,42 @@ impl RestartPoint {
 ///
 /// openraft's metrics change several times with every entry, and reading them each time would cost a large part of Raft's own
 /// work. Its server metrics change seldom.
-pub(super) fn follow(
+pub(super) fn watch_leadership(
     raft: &Raft,
-    contact: Contact,
+    contact: LastContact,
     restart: RestartPoint,
-) -> (watch::Receiver<Lead>, impl Future<Output = ()> + use<>) {
+) -> (
+    watch::Receiver<LeaderInfo>,
+    impl Future<Output = ()> + use<>,
+) {
     let (mut server, mut metrics) = (raft.server_metrics(), raft.metrics());
-    let first = {
+    let initial = {
         let server = server.borrow_and_update();
         contact.set_members(&server.membership_config);
-        lead(&server, &metrics.borrow_and_update(), restart)
+        leader_info(&server, &metrics.borrow_and_update(), restart)
     };
-    let (sender, receiver) = watch::channel(first);
+    let (sender, receiver) = watch::channel(initial);
     let task = async move {
         loop {
-            let begins = {
-                let lead = sender.borrow();
-                lead.role == Role::Leader && !(lead.applied_own_term && lead.is_followed)
+            let is_new_leader = {
+                let info = sender.borrow();
+                info.role == Role::Leader && !(info.applied_own_term && info.has_quorum_ack)
             };
             let changed = tokio::select! {
                 changed = server.changed() => changed,
-                changed = metrics.changed(), if begins => changed,
+                changed = metrics.changed(), if is_new_leader => changed,
             };
-            let mut now = {
+            let mut current = {
                 let server = server.borrow_and_update();
                 contact.set_members(&server.membership_config);
-                lead(&server, &metrics.borrow_and_update(), restart)
+                leader_info(&server, &metrics.borrow_and_update(), restart)
             };
             if changed.is_err() {
-                now.role = Role::Stopped;
+                current.role = Role::Stopped;
             }
-            sender.send_if_modified(|last| {
-                let modified = *last != now;
-                *last = now;
+            sender.send_if_modified(|previous| {
+                let modified = *previous != current;
+                *previous = current;
                 modified
             });
             if changed.is_err() {
@@ -324,17 +327,18 @@ pub(super) fn follow(
 }
 
 /// `metrics` may be slightly older than `server`. They then change again, and this is called again.
-fn lead(server: &ServerMetrics, metrics: &Metrics, restart: RestartPoint) -> Lead {
+fn leader_info(server: &ServerMetrics, metrics: &Metrics, restart: RestartPoint) -> LeaderInfo {
     let membership = server.membership_config.membership();
     let role = role(server.state);
-    let leads = role == Role::Leader;
+    let is_leader = role == Role::Leader;
     let voters = membership.voter_ids();
-    Lead {
+    LeaderInfo {
         role,
         term: server.vote.leader_id.term,
         leader: leader(server.current_leader, membership),
-        applied_own_term: leads && restart.has_applied_own_term(server.vote, metrics.last_applied),
-        is_followed: leads && metrics.millis_since_quorum_ack.is_some(),
+        applied_own_term: is_leader
+            && restart.has_applied_own_term(server.vote, metrics.last_applied),
+        has_quorum_ack: is_leader && metrics.millis_since_quorum_ack.is_some(),
         voters: voters
             .filter_map(|id| membership.get_node(&id).copied())
             .collect(),
@@ -356,11 +360,11 @@ fn role(state: ServerState) -> Role {
     }
 }
 
-fn failed(fatal: &Fatal<u64>, fault: &Fault) -> Option<Failed> {
-    match (fatal, fault.first()) {
-        (_, Some(error @ Error::Corrupt { .. })) => Some(Failed::Corrupt(error.to_string())),
-        (_, Some(error)) => Some(Failed::Store(error.to_string())),
+fn classify_failure(fatal: &Fatal<u64>, first_error: &FirstError) -> Option<GroupFailure> {
+    match (fatal, first_error.get()) {
+        (_, Some(error @ Error::Corrupt { .. })) => Some(GroupFailure::Corrupt(error.to_string())),
+        (_, Some(error)) => Some(GroupFailure::Store(error.to_string())),
         (Fatal::Stopped, None) => None,
-        (fatal, None) => Some(Failed::Died(fatal.to_string())),
+        (fatal, None) => Some(GroupFailure::Crashed(fatal.to_string())),
     }
 }

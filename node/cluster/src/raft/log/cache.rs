@@ -14,7 +14,7 @@ pub(super) struct Cache {
     bytes: usize,
     bytes_max: usize,
     /// Sum over all caches of the node.
-    fill: ::metrics::Gauge,
+    gauge: ::metrics::Gauge,
 }
 
 impl Cache {
@@ -24,7 +24,7 @@ impl Cache {
             entries: VecDeque::new(),
             bytes: 0,
             bytes_max,
-            fill: roost_base::metrics::LOG_CACHE_BYTES.handle(),
+            gauge: roost_base::metrics::LOG_CACHE_BYTES.handle(),
         }
     }
 
@@ -37,7 +37,7 @@ impl Cache {
         }
         let bytes = entry_bytes(&entry);
         self.bytes += bytes;
-        self.fill.increment(bytes as f64);
+        self.gauge.increment(bytes as f64);
         self.entries.push_back(entry);
         while self.bytes > self.bytes_max {
             self.pop_front();
@@ -46,7 +46,7 @@ impl Cache {
 
     /// Reads a range: fewer entries if they exceed `bytes_max`, but at least one. `None` if the first entry is not cached.
     pub(super) fn read(&self, range: Range<u64>, bytes_max: usize) -> Option<Vec<Entry>> {
-        let first = self.first()?;
+        let first = self.first_index()?;
         let skip = usize::try_from(range.start.checked_sub(first)?).ok()?;
         let count = usize::try_from(range.end - range.start).ok()?;
         // The cache and the log end with the same entry, so a range within the log ends within the cache.
@@ -63,8 +63,8 @@ impl Cache {
     }
 
     /// Removes the entries up to this index.
-    pub(super) fn purge(&mut self, upto: u64) {
-        while self.first().is_some_and(|first| first <= upto) {
+    pub(super) fn purge(&mut self, up_to: u64) {
+        while self.first_index().is_some_and(|first| first <= up_to) {
             self.pop_front();
         }
     }
@@ -77,31 +77,31 @@ impl Cache {
             .is_some_and(|entry| entry.log_id.index >= from)
         {
             if let Some(entry) = self.entries.pop_back() {
-                self.took_out(&entry);
+                self.release_bytes(&entry);
             }
         }
     }
 
-    fn first(&self) -> Option<u64> {
+    fn first_index(&self) -> Option<u64> {
         self.entries.front().map(|entry| entry.log_id.index)
     }
 
     fn pop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
-            self.took_out(&entry);
+            self.release_bytes(&entry);
         }
     }
 
-    fn took_out(&mut self, entry: &Entry) {
+    fn release_bytes(&mut self, entry: &Entry) {
         let bytes = entry_bytes(entry);
         self.bytes -= bytes;
-        self.fill.decrement(bytes as f64);
+        self.gauge.decrement(bytes as f64);
     }
 }
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        self.fill.decrement(self.bytes as f64);
+        self.gauge.decrement(self.bytes as f64);
     }
 }
 
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn it_keeps_the_newest_within_its_bytes() {
+    fn keeps_newest_entries_within_byte_limit() {
         let mut cache = Cache::new(BYTES_MAX);
         (5..15).for_each(|index| cache.push(entry(index, BYTES_MAX / 4)));
         assert!(cache.bytes <= BYTES_MAX);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn it_follows_purge_and_truncation() {
+    fn reflects_purge_and_truncation() {
         let mut cache = Cache::new(BYTES_MAX);
         (0..10).for_each(|index| cache.push(entry(index, 100)));
         cache.purge(3);

@@ -19,37 +19,37 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use roost_base::failpoints;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_base::types::ReplicaId;
 use roost_state::storage::keys::{Key, log_entries};
 use roost_state::storage::{Batch, Column, Error, Store, value};
 use tokio::sync::oneshot;
 
 use self::cache::Cache;
-pub(super) use self::purge::Collector;
 use self::purge::Extent;
-pub use self::purge::Keep;
+pub use self::purge::LogRetention;
+pub(super) use self::purge::PurgeTracker;
 use self::recovery::recover;
-use super::error::Fault;
+use super::error::FirstError;
 use super::types::codec::{self, entry_bytes};
 use super::types::{AppendRequest, Entry, LogId, Vote};
 use crate::syncer::Syncer;
 
 /// Upper limit for the usual sync time in election time-outs. A slower disk counts as hanging.
-const SYNC_USUAL_MAX: Duration = Duration::from_millis(600);
+const TYPICAL_SYNC_MAX: Duration = Duration::from_millis(600);
 
 /// Maximum size of the entries in one append, in bytes; one entry always fits.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 
 /// Handle to a replica's log; clones share it.
 #[derive(Clone)]
-pub(super) struct LogStore(Arc<LogParts>);
+pub(super) struct LogStore(Arc<LogInner>);
 
-struct LogParts {
+struct LogInner {
     replica: ReplicaId,
     store: Arc<dyn Store>,
     syncer: Arc<Syncer>,
-    fault: Fault,
+    first_error: FirstError,
     /// Locked while the store is written or scanned, so that a reader never sees half of a change.
     log: RwLock<Log>,
     /// The last entry of the snapshot that is being installed, if any. The batch that installs it also clears the log.
@@ -85,11 +85,11 @@ impl LogStore {
             Cache::new(cache_bytes_max),
             applied,
         )?;
-        let opened = Self(Arc::new(LogParts {
+        let opened = Self(Arc::new(LogInner {
             replica,
             store,
             syncer,
-            fault: Fault::default(),
+            first_error: FirstError::default(),
             log: RwLock::new(log),
             installing: Mutex::new(None),
         }));
@@ -98,8 +98,8 @@ impl LogStore {
     }
 
     /// The first error of the group. Its other parts note theirs here, too.
-    pub(super) fn fault(&self) -> &Fault {
-        &self.0.fault
+    pub(super) fn first_error(&self) -> &FirstError {
+        &self.0.first_error
     }
 
     pub(super) fn extent(&self) -> Extent {
@@ -122,22 +122,22 @@ impl LogStore {
 
     /// Whether a vote would be durable in time: no sync has been running for longer than `time`, or than the syncs of an
     /// election usually take on this disk.
-    pub(super) fn syncs_within(&self, time: Duration) -> bool {
+    pub(super) fn can_sync_in_time(&self, timeout: Duration) -> bool {
         let since = self.0.syncer.outstanding_since();
-        since.is_none_or(|since| since.elapsed() <= time.max(self.election_syncs()))
+        since.is_none_or(|since| since.elapsed() <= timeout.max(self.election_sync_time()))
     }
 
     /// How long the syncs of an election usually take on this disk. A new leader sends its first heartbeat after two syncs: of
     /// its vote and of its first entry. Each may wait for another sync that is running.
-    pub(super) fn election_syncs(&self) -> Duration {
-        self.0.syncer.stats().usual.min(SYNC_USUAL_MAX) * 4
+    pub(super) fn election_sync_time(&self) -> Duration {
+        self.0.syncer.stats().median_latency.min(TYPICAL_SYNC_MAX) * 4
     }
 
     /// Call this before a snapshot up to `upto` is given to openraft. This silences openraft's purge: it purges the log up to
     /// there without waiting for the install. After a crash in between, the log would no longer reach back to the old state. So
     /// that purge is skipped, and [`LogStore::clear_for_snapshot`] does it.
-    pub(super) fn begin_install(&self, upto: Option<LogId>) {
-        *self.0.installing.lock() = upto;
+    pub(super) fn begin_install(&self, up_to: Option<LogId>) {
+        *self.0.installing.lock() = up_to;
     }
 
     /// The install has ended, with success or not.
@@ -146,23 +146,23 @@ impl LogStore {
     }
 
     /// Writes `batch`, which switches to a snapshot up to `upto`, and clears the log up to there in the same write.
-    pub(super) fn clear_for_snapshot(&self, mut batch: Batch, upto: LogId) -> Result<(), Error> {
+    pub(super) fn clear_for_snapshot(&self, mut batch: Batch, up_to: LogId) -> Result<(), Error> {
         let mut log = self.0.log.write();
-        self.0.purge_into(&log, &mut batch, upto);
+        self.0.purge_into(&log, &mut batch, up_to);
         self.0.store.write(batch)?;
-        log.purge(upto);
+        log.purge(up_to);
         Ok(())
     }
 
     /// Calls `durable` when everything written so far is durable.
-    pub(super) fn when_synced(&self, durable: impl FnOnce() + Send + 'static) {
-        self.0.syncer.request(Box::new(durable));
+    pub(super) fn on_synced(&self, callback: impl FnOnce() + Send + 'static) {
+        self.0.syncer.request(Box::new(callback));
     }
 
     /// Returns when everything written so far is durable.
     pub(super) async fn sync(&self) -> Result<(), Error> {
         let (done, synced) = oneshot::channel();
-        self.when_synced(move || {
+        self.on_synced(move || {
             // Ignored: the caller has stopped waiting.
             let _ = done.send(());
         });
@@ -173,14 +173,14 @@ impl LogStore {
         })
     }
 
-    pub(super) fn has(&self, id: LogId) -> Result<bool, Error> {
-        self.0.noted(self.0.has(&self.0.log.read(), id))
+    pub(super) fn contains(&self, id: LogId) -> Result<bool, Error> {
+        self.0.record_error(self.0.contains(&self.0.log.read(), id))
     }
 
     /// Adds the entries that were left out between `prev_log_id` and the last entry, up to the maximum size of an append.
     /// Returns false if the log may now hold different entries: openraft continues the appends of a deposed leader, and would
     /// read entries that the new leader has written.
-    pub(super) fn complete(&self, request: &mut AppendRequest) -> Result<bool, Error> {
+    pub(super) fn fill_entries(&self, request: &mut AppendRequest) -> Result<bool, Error> {
         let log = self.0.log.read();
         // The vote is saved before the log is truncated for a new leader.
         if log.vote.leader_id != request.vote.leader_id {
@@ -191,12 +191,12 @@ impl LogStore {
             _ => return Ok(true),
         };
         // Logs that have the same entry at an index also agree on all entries before it.
-        if !self.0.noted(self.0.has(&log, last))? {
+        if !self.0.record_error(self.0.contains(&log, last))? {
             return Ok(false);
         }
         let start = request.prev_log_id.map_or(0, |prev| prev.index + 1);
         let entries = self.0.read(&log, start..=last.index, APPEND_BYTES_MAX);
-        request.entries = self.0.noted(entries)?;
+        request.entries = self.0.record_error(entries)?;
         Ok(is_complete(request))
     }
 
@@ -215,7 +215,7 @@ impl LogStore {
     /// others.
     pub(super) fn read_for_append(&self, start: u64, end: u64) -> Result<Vec<Entry>, Error> {
         // See `LogParts::noted`.
-        if let Some(error) = self.0.fault.first() {
+        if let Some(error) = self.0.first_error.get() {
             return Err(error);
         }
         let cached = self.0.log.read().cache.read(start..end, APPEND_BYTES_MAX);
@@ -233,7 +233,7 @@ impl LogStore {
     /// Writes and syncs the vote.
     pub(super) async fn write_vote(&self, vote: Vote) -> Result<(), Error> {
         self.0.log.write().vote = vote;
-        if failpoints::on(Break::VoteNotSaved) {
+        if failpoints::on(Failpoint::VoteNotSaved) {
             return Ok(());
         }
         let mut batch = Batch::default();
@@ -258,7 +258,7 @@ impl LogStore {
                 continue;
             }
             if next.is_some_and(|next| next != index) {
-                return Err(gap(index));
+                return Err(gap_error(index));
             }
             next = Some(index + 1);
             put(&mut batch, &Key::LogEntry(self.0.replica, index), &entry);
@@ -288,31 +288,31 @@ impl LogStore {
 
     /// Removes the entries up to this one. While a snapshot up to there is being installed, it does nothing; see
     /// [`LogStore::begin_install`].
-    pub(super) fn purge_upto(&self, upto: LogId) -> Result<(), Error> {
-        if *self.0.installing.lock() == Some(upto) {
+    pub(super) fn purge_up_to(&self, up_to: LogId) -> Result<(), Error> {
+        if *self.0.installing.lock() == Some(up_to) {
             return Ok(());
         }
         let mut log = self.0.log.write();
-        if log.purged.is_some_and(|purged| purged.index >= upto.index) {
+        if log.purged.is_some_and(|purged| purged.index >= up_to.index) {
             return Ok(());
         }
         let mut batch = Batch::default();
-        self.0.purge_into(&log, &mut batch, upto);
+        self.0.purge_into(&log, &mut batch, up_to);
         self.0.store.write(batch)?;
-        log.purge(upto);
+        log.purge(up_to);
         Ok(())
     }
 }
 
-impl LogParts {
-    fn has(&self, log: &Log, id: LogId) -> Result<bool, Error> {
+impl LogInner {
+    fn contains(&self, log: &Log, id: LogId) -> Result<bool, Error> {
         let entries = self.read(log, id.index..=id.index, APPEND_BYTES_MAX)?;
         Ok(entries.first().is_some_and(|entry| entry.log_id == id))
     }
 
     /// Records an error for a caller that cannot report it to openraft. [`LogStore::read_for_append`] returns it the next time.
-    fn noted<T>(&self, read: Result<T, Error>) -> Result<T, Error> {
-        read.inspect_err(|error| self.fault.note(error))
+    fn record_error<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        result.inspect_err(|error| self.first_error.record(error))
     }
 
     fn read(
@@ -364,29 +364,29 @@ impl LogParts {
         if entries.len() as u64 == end - start {
             Ok(entries)
         } else {
-            Err(gap(start + entries.len() as u64))
+            Err(gap_error(start + entries.len() as u64))
         }
     }
 
-    fn purge_into(&self, log: &Log, batch: &mut Batch, upto: LogId) {
-        put(batch, &Key::Purged(self.replica), &upto);
-        let behind_marker = log.purged.map_or(0, |purged| purged.index + 1);
-        let first = log.first.unwrap_or(behind_marker);
-        let end = upto.index.saturating_add(1).max(first);
+    fn purge_into(&self, log: &Log, batch: &mut Batch, up_to: LogId) {
+        put(batch, &Key::Purged(self.replica), &up_to);
+        let after_marker = log.purged.map_or(0, |purged| purged.index + 1);
+        let first = log.first.unwrap_or(after_marker);
+        let end = up_to.index.saturating_add(1).max(first);
         batch.delete_range(Column::Log, log_entries(self.replica, first..end));
     }
 }
 
 impl Log {
-    fn purge(&mut self, upto: LogId) {
-        self.purged = Some(upto);
-        if self.last.is_none_or(|last| last.index <= upto.index) {
-            self.last = Some(upto);
+    fn purge(&mut self, up_to: LogId) {
+        self.purged = Some(up_to);
+        if self.last.is_none_or(|last| last.index <= up_to.index) {
+            self.last = Some(up_to);
             self.first = None;
         } else {
-            self.first = self.first.map(|first| first.max(upto.index + 1));
+            self.first = self.first.map(|first| first.max(up_to.index + 1));
         }
-        self.cache.purge(upto.index);
+        self.cache.purge(up_to.index);
     }
 
     fn truncate(&mut self, from: u64, last: Option<LogId>) {
@@ -406,7 +406,12 @@ impl Log {
 }
 
 /// The log of a new replica whose state ends with `last`: its vote, and the first entry after that.
-pub(super) fn behind(replica: ReplicaId, last: LogId, vote: Vote, first: &Entry) -> Batch {
+pub(super) fn initial_log_batch(
+    replica: ReplicaId,
+    last: LogId,
+    vote: Vote,
+    first: &Entry,
+) -> Batch {
     let mut batch = Batch::default();
     put(&mut batch, &Key::Purged(replica), &last);
     put(&mut batch, &Key::Vote(replica), &vote);
@@ -418,9 +423,9 @@ pub(super) fn behind(replica: ReplicaId, last: LogId, vote: Vote, first: &Entry)
     batch
 }
 
-fn put(batch: &mut Batch, key: &Key<'_>, value: &impl codec::Code) {
+fn put(batch: &mut Batch, key: &Key<'_>, value: &impl codec::Codec) {
     let key = key.encode();
-    let value = value::seal(&key, &codec::encode(value));
+    let value = value::encode_raw(&key, &codec::encode(value));
     batch.put(Column::Log, key, value);
 }
 
@@ -432,16 +437,16 @@ pub(super) fn is_complete(request: &AppendRequest) -> bool {
 }
 
 fn open_entry(key: &Bytes, value: Bytes, index: u64) -> Result<Entry, Error> {
-    const WHAT: &str = "log entry";
-    let entry: Entry = codec::decode(WHAT, value::open(WHAT, key, value)?)?;
+    const KIND: &str = "log entry";
+    let entry: Entry = codec::decode(KIND, value::decode_raw(KIND, key, value)?)?;
     if entry.log_id.index == index {
         Ok(entry)
     } else {
-        Err(gap(index))
+        Err(gap_error(index))
     }
 }
 
-fn gap(index: u64) -> Error {
+fn gap_error(index: u64) -> Error {
     corrupt(&format!(
         "the entry at index {index} is missing or out of order"
     ))

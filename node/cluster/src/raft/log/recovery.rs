@@ -4,10 +4,10 @@ use roost_base::types::ReplicaId;
 use roost_state::storage::keys::{Key, log_entries};
 use roost_state::storage::{Column, Error, Store};
 
-use super::super::types::codec::read_sealed;
+use super::super::types::codec::read_row;
 use super::super::types::{LogId, Vote};
 use super::cache::Cache;
-use super::{Log, corrupt, gap, open_entry};
+use super::{Log, corrupt, gap_error, open_entry};
 
 /// Rejects a log that is damaged or has gaps, or that does not contain `applied`, the last entry in the state.
 pub(super) fn recover(
@@ -16,8 +16,8 @@ pub(super) fn recover(
     cache: Cache,
     applied: Option<LogId>,
 ) -> Result<Log, Error> {
-    let purged: Option<LogId> = read_sealed(store, &Key::Purged(replica))?;
-    let vote: Option<Vote> = read_sealed(store, &Key::Vote(replica))?;
+    let purged: Option<LogId> = read_row(store, &Key::Purged(replica))?;
+    let vote: Option<Vote> = read_row(store, &Key::Vote(replica))?;
     let mut log = Log {
         purged,
         first: None,
@@ -26,10 +26,10 @@ pub(super) fn recover(
         vote: vote.unwrap_or_default(),
         appended_bytes: 0,
     };
-    let behind_marker = purged.map_or(0, |id| id.index + 1);
+    let after_marker = purged.map_or(0, |id| id.index + 1);
     // The last applied entry is read too: it shows that the log and the state belong together.
-    let in_log = applied.filter(|applied| applied.index >= behind_marker);
-    let start = in_log.map_or(behind_marker, |applied| applied.index);
+    let in_log = applied.filter(|applied| applied.index >= after_marker);
+    let start = in_log.map_or(after_marker, |applied| applied.index);
     let rows = store.scan(Column::Log, log_entries(replica, start..u64::MAX));
     for (index, row) in (start..).zip(rows) {
         let (key, value) = row?;
@@ -43,8 +43,8 @@ pub(super) fn recover(
         log.append(entry);
     }
     match in_log {
-        Some(_) if log.first.is_none() => return Err(gap(start)),
-        Some(_) => log.first = Some(behind_marker),
+        Some(_) if log.first.is_none() => return Err(gap_error(start)),
+        Some(_) => log.first = Some(after_marker),
         None => {}
     }
     Ok(log)

@@ -20,18 +20,18 @@ fn entry(index: u64) -> Entry {
 }
 
 async fn open(disk: &MemoryStore) -> Result<LogStore, Error> {
-    open_behind(disk, None).await
+    open_with_applied(disk, None).await
 }
 
 /// Opens the log of a state whose last entry is `applied`.
-async fn open_behind(disk: &MemoryStore, applied: Option<LogId>) -> Result<LogStore, Error> {
+async fn open_with_applied(disk: &MemoryStore, applied: Option<LogId>) -> Result<LogStore, Error> {
     let store: Arc<dyn Store> = Arc::new(disk.clone());
     let syncer = Arc::new(Syncer::inline(store.clone(), |error| panic!("{error}")));
     LogStore::open(REPLICA, store, syncer, 1 << 20, applied).await
 }
 
 /// A log with entries 0 to 9.
-async fn ten() -> (MemoryStore, LogStore) {
+async fn log_with_ten_entries() -> (MemoryStore, LogStore) {
     let disk = MemoryStore::new();
     let mut log = open(&disk).await.unwrap();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
@@ -52,8 +52,8 @@ fn is_corrupt<T>(result: &Result<T, Error>) -> bool {
 }
 
 #[tokio::test]
-async fn appended_entries_and_votes_survive_a_crash() {
-    let (disk, mut log) = ten().await;
+async fn entries_and_votes_survive_crash() {
+    let (disk, mut log) = log_with_ten_entries().await;
     let vote = Vote::new_committed(3, 9);
     log.save_vote(&vote).await.unwrap();
     let extent = log.extent();
@@ -77,8 +77,8 @@ async fn recovered_entries_are_synced_at_open() {
 }
 
 #[tokio::test]
-async fn purge_and_truncation_are_found_again() {
-    let (disk, mut log) = ten().await;
+async fn purge_and_truncation_survive_crash() {
+    let (disk, mut log) = log_with_ten_entries().await;
     log.purge(log_id(1, 1, 3)).await.unwrap();
     log.truncate(log_id(1, 1, 8)).await.unwrap();
     log.sync().await.unwrap();
@@ -92,7 +92,7 @@ async fn purge_and_truncation_are_found_again() {
 }
 
 /// An append of the entries from `start` to `end`, as openraft builds it.
-async fn append(log: &mut LogStore, start: u64, end: u64) -> AppendRequest {
+async fn append_request(log: &mut LogStore, start: u64, end: u64) -> AppendRequest {
     AppendRequest {
         vote: Vote::new_committed(1, 1),
         prev_log_id: start.checked_sub(1).map(|prev| log_id(1, 1, prev)),
@@ -104,7 +104,7 @@ async fn append(log: &mut LogStore, start: u64, end: u64) -> AppendRequest {
 /// Goal: an append is limited in bytes and never empty, whether its entries are cached or are read later because the other
 /// replica lacks them. Method: entries of which two fill an append, and one that is larger.
 #[tokio::test]
-async fn an_append_is_bounded_in_bytes_and_never_empty() {
+async fn append_is_size_limited_and_never_empty() {
     let disk = MemoryStore::new();
     let mut log = open(&disk).await.unwrap();
     let large = |index| Entry {
@@ -113,10 +113,10 @@ async fn an_append_is_bounded_in_bytes_and_never_empty() {
     };
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     log.blocking_append((0..6).map(large)).await.unwrap();
-    for (start, given) in [(0, vec![5]), (4, vec![4, 5])] {
-        let mut append = append(&mut log, start, 6).await;
-        assert_eq!(indexes(&append.entries), given);
-        log.complete(&mut append).unwrap();
+    for (start, expected) in [(0, vec![5]), (4, vec![4, 5])] {
+        let mut append = append_request(&mut log, start, 6).await;
+        assert_eq!(indexes(&append.entries), expected);
+        log.fill_entries(&mut append).unwrap();
         assert_eq!(indexes(&append.entries), [start, start + 1]);
     }
     let huge = Entry {
@@ -124,63 +124,65 @@ async fn an_append_is_bounded_in_bytes_and_never_empty() {
         payload: Payload::Normal(BatchBytes(vec![0; APPEND_BYTES_MAX * 2].into())),
     };
     log.blocking_append([huge]).await.unwrap();
-    let mut append = append(&mut log, 6, 7).await;
-    log.complete(&mut append).unwrap();
+    let mut append = append_request(&mut log, 6, 7).await;
+    log.fill_entries(&mut append).unwrap();
     assert_eq!(indexes(&append.entries), [6]);
 }
 
 /// Goal: an append is not completed with entries that another leader has written since, nor if some have been purged.
 #[tokio::test]
-async fn an_append_is_not_completed_from_another_log() {
-    let (_, mut log) = ten().await;
-    let all = append(&mut log, 3, 8).await;
-    let last_alone = AppendRequest {
+async fn append_is_not_filled_from_changed_log() {
+    let (_, mut log) = log_with_ten_entries().await;
+    let all = append_request(&mut log, 3, 8).await;
+    let last_only = AppendRequest {
         entries: all.entries[4..].to_vec(),
         ..all.clone()
     };
-    let mut request = last_alone.clone();
-    assert!(log.complete(&mut request).unwrap());
+    let mut request = last_only.clone();
+    assert!(log.fill_entries(&mut request).unwrap());
     assert_eq!(request.entries, all.entries);
-    assert!(log.complete(&mut all.clone()).unwrap());
+    assert!(log.fill_entries(&mut all.clone()).unwrap());
     log.save_vote(&Vote::new(2, 2)).await.unwrap();
-    assert!(!log.complete(&mut all.clone()).unwrap());
+    assert!(!log.fill_entries(&mut all.clone()).unwrap());
     log.save_vote(&Vote::new(1, 1)).await.unwrap();
 
     log.purge(log_id(1, 1, 4)).await.unwrap();
-    assert!(!log.complete(&mut last_alone.clone()).unwrap());
+    assert!(!log.fill_entries(&mut last_only.clone()).unwrap());
 
-    let (_, mut log) = ten().await;
+    let (_, mut log) = log_with_ten_entries().await;
     log.truncate(log_id(1, 1, 6)).await.unwrap();
     let others = (6..10).map(|index| Entry {
         log_id: log_id(2, 2, index),
         ..entry(index)
     });
     log.blocking_append(others).await.unwrap();
-    assert!(!log.complete(&mut last_alone.clone()).unwrap());
+    assert!(!log.fill_entries(&mut last_only.clone()).unwrap());
 }
 
 /// Goal: damage that is found while an append is completed ends the group, though this code cannot report it to openraft.
 #[tokio::test]
-async fn damage_in_an_append_is_said_with_the_next_one() {
-    let (disk, _) = ten().await;
+async fn corruption_is_reported_on_next_append() {
+    let (disk, _) = log_with_ten_entries().await;
     disk.flip_bit(Column::Log, &key(5));
-    let mut log = open_behind(&disk, Some(log_id(1, 1, 9))).await.unwrap();
-    let mut append = append(&mut log, 3, 8).await;
-    assert!(is_corrupt(&log.complete(&mut append)));
+    let mut log = open_with_applied(&disk, Some(log_id(1, 1, 9)))
+        .await
+        .unwrap();
+    let mut append = append_request(&mut log, 3, 8).await;
+    assert!(is_corrupt(&log.fill_entries(&mut append)));
     assert!(log.limited_get_log_entries(3, 8).await.is_err());
 }
 
 #[tokio::test]
-async fn a_damaged_entry_is_rejected_at_open_and_when_read() {
-    let (disk, log) = ten().await;
+async fn rejects_corrupt_entry_on_open_and_read() {
+    let (disk, log) = log_with_ten_entries().await;
     disk.flip_bit(Column::Log, &key(5));
     assert!(is_corrupt(&log.0.scan(0, 10, usize::MAX)));
     assert!(is_corrupt(&open(&disk.crash(0)).await));
 }
 
 #[tokio::test]
-async fn a_gap_is_rejected_at_open_and_when_read() {
-    let (disk, log) = ten().await;
+async fn rejects_gap_on_open_and_read() {
+    let (disk, log) = log_with_ten_entries().await;
     let mut batch = Batch::default();
     batch.delete(Column::Log, key(5));
     disk.write(batch).unwrap();
@@ -192,16 +194,16 @@ async fn a_gap_is_rejected_at_open_and_when_read() {
 /// Goal: opening a log reads only the entries that the state does not have. It detects damage there, and a log that does not
 /// belong to the state. Method: the state ends with entry 6, and entries before and after it are damaged or removed.
 #[tokio::test]
-async fn only_what_is_not_applied_is_read_at_open() {
+async fn open_reads_only_unapplied_entries() {
     let applied = Some(log_id(1, 1, 6));
     let remove = |disk: &MemoryStore, index| {
         let mut batch = Batch::default();
         batch.delete(Column::Log, key(index));
         disk.write(batch).unwrap();
     };
-    let (disk, log) = ten().await;
+    let (disk, log) = log_with_ten_entries().await;
     disk.flip_bit(Column::Log, &key(5));
-    let opened = open_behind(&disk, applied).await.unwrap();
+    let opened = open_with_applied(&disk, applied).await.unwrap();
     let purged_and_last = |log: &LogStore| (log.extent().purged, log.extent().last);
     assert_eq!(purged_and_last(&opened), purged_and_last(&log));
     assert!(is_corrupt(&opened.read(0..10, usize::MAX)));
@@ -215,21 +217,23 @@ async fn only_what_is_not_applied_is_read_at_open() {
     );
 
     disk.flip_bit(Column::Log, &key(8));
-    assert!(is_corrupt(&open_behind(&disk, applied).await));
-    let (disk, _) = ten().await;
-    assert!(is_corrupt(&open_behind(&disk, Some(log_id(2, 1, 6))).await));
-    remove(&disk, 6);
-    assert!(is_corrupt(&open_behind(&disk, applied).await));
-    let (disk, _) = ten().await;
+    assert!(is_corrupt(&open_with_applied(&disk, applied).await));
+    let (disk, _) = log_with_ten_entries().await;
     assert!(is_corrupt(
-        &open_behind(&disk, Some(log_id(1, 1, 10))).await
+        &open_with_applied(&disk, Some(log_id(2, 1, 6))).await
+    ));
+    remove(&disk, 6);
+    assert!(is_corrupt(&open_with_applied(&disk, applied).await));
+    let (disk, _) = log_with_ten_entries().await;
+    assert!(is_corrupt(
+        &open_with_applied(&disk, Some(log_id(1, 1, 10))).await
     ));
 }
 
 /// Missing entries at the start of the log are a gap too, unless the purge marker covers them.
 #[tokio::test]
-async fn a_missing_beginning_is_rejected() {
-    let (disk, _) = ten().await;
+async fn rejects_missing_first_entry() {
+    let (disk, _) = log_with_ten_entries().await;
     let mut batch = Batch::default();
     batch.delete(Column::Log, key(0));
     disk.write(batch).unwrap();
@@ -237,16 +241,16 @@ async fn a_missing_beginning_is_rejected() {
 }
 
 #[tokio::test]
-async fn an_append_that_would_leave_a_gap_is_rejected() {
-    let (_, log) = ten().await;
+async fn rejects_non_consecutive_append() {
+    let (_, log) = log_with_ten_entries().await;
     assert!(is_corrupt(&log.write_entries([entry(11)])));
     assert!(is_corrupt(&log.write_entries([entry(9)])));
     log.write_entries([entry(10)]).unwrap();
 }
 
 #[tokio::test]
-async fn a_damaged_vote_is_rejected() {
-    let (disk, mut log) = ten().await;
+async fn rejects_corrupt_vote() {
+    let (disk, mut log) = log_with_ten_entries().await;
     log.save_vote(&Vote::new(1, 2)).await.unwrap();
     disk.flip_bit(Column::Log, &Key::Vote(REPLICA).encode());
     assert!(is_corrupt(&open(&disk).await));
@@ -255,16 +259,16 @@ async fn a_damaged_vote_is_rejected() {
 /// openraft purges the log for a snapshot without waiting for the install. The install's own batch does the purge instead.
 /// After a crash in between, the log would otherwise not reach back to the old state.
 #[tokio::test]
-async fn the_purge_behind_a_snapshot_comes_with_its_install() {
-    let (_, mut log) = ten().await;
-    let upto = log_id(2, 1, 20);
-    log.begin_install(Some(upto));
-    log.purge(upto).await.unwrap();
+async fn snapshot_purge_is_deferred_until_install() {
+    let (_, mut log) = log_with_ten_entries().await;
+    let up_to = log_id(2, 1, 20);
+    log.begin_install(Some(up_to));
+    log.purge(up_to).await.unwrap();
     assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, None);
-    log.clear_for_snapshot(Batch::default(), upto).unwrap();
+    log.clear_for_snapshot(Batch::default(), up_to).unwrap();
     log.end_install();
     let state = log.get_log_state().await.unwrap();
-    assert_eq!(state.last_purged_log_id, Some(upto));
-    assert_eq!(state.last_log_id, Some(upto));
+    assert_eq!(state.last_purged_log_id, Some(up_to));
+    assert_eq!(state.last_log_id, Some(up_to));
     assert!(log.try_get_log_entries(..).await.unwrap().is_empty());
 }

@@ -13,119 +13,125 @@ use super::super::types::{Membership, StoredMembership};
 
 /// See the module. Cheap to clone. Has one row for each replica that is or was a member.
 #[derive(Clone, Debug)]
-pub(crate) struct Contact {
+pub(crate) struct LastContact {
     me: ReplicaId,
-    seen: Arc<Mutex<Seen>>,
+    state: Arc<Mutex<ContactState>>,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct ContactState {
     /// When the group was opened. A replica that has never answered counts as if it had answered then.
-    opened: Instant,
+    opened_at: Instant,
     /// When each other replica last answered.
-    answers: BTreeMap<ReplicaId, Instant>,
+    responses: BTreeMap<ReplicaId, Instant>,
     /// When openraft's core on each other replica last answered the core here. Most heartbeats bypass both cores.
-    cores: BTreeMap<ReplicaId, Instant>,
+    core_responses: BTreeMap<ReplicaId, Instant>,
     /// The last sign of a leader, or of a candidate that has this replica's vote.
-    leader: Instant,
+    leader_contact: Instant,
     members: Arc<StoredMembership>,
     needed_from: u64,
 }
 
-impl Contact {
+impl LastContact {
     pub(crate) fn new(me: ReplicaId) -> Self {
-        let opened = Instant::now();
-        let seen = Seen {
-            opened,
-            answers: BTreeMap::new(),
-            cores: BTreeMap::new(),
-            leader: opened,
+        let opened_at = Instant::now();
+        let state = ContactState {
+            opened_at,
+            responses: BTreeMap::new(),
+            core_responses: BTreeMap::new(),
+            leader_contact: opened_at,
             members: Arc::default(),
             needed_from: 0,
         };
         Self {
             me,
-            seen: Arc::new(Mutex::new(seen)),
+            state: Arc::new(Mutex::new(state)),
         }
     }
 
     /// Call this when another replica has answered.
-    pub(crate) fn note_answer(&self, replica: ReplicaId) {
-        self.seen.lock().answers.insert(replica, Instant::now());
+    pub(crate) fn record_response(&self, replica: ReplicaId) {
+        self.state.lock().responses.insert(replica, Instant::now());
     }
 
     /// Call this when openraft's core on another replica has answered the core here.
-    pub(crate) fn note_core(&self, replica: ReplicaId) {
-        self.seen.lock().cores.insert(replica, Instant::now());
+    pub(crate) fn record_core_response(&self, replica: ReplicaId) {
+        self.state
+            .lock()
+            .core_responses
+            .insert(replica, Instant::now());
     }
 
     /// Whether the cores of all connected members have answered within `time`. A member is connected if it has answered
     /// anything within `lately`.
-    pub(crate) fn cores_answered(&self, lately: Duration, time: Duration) -> bool {
-        let seen = self.seen.lock();
-        let mut members = seen
+    pub(crate) fn have_cores_responded(&self, contact_window: Duration, window: Duration) -> bool {
+        let state = self.state.lock();
+        let mut members = state
             .members
             .membership()
             .nodes()
             .map(|(id, _)| ReplicaId(*id));
-        members.all(|id| !within(&seen.answers, id, lately) || within(&seen.cores, id, time))
+        members.all(|id| {
+            !is_recent(&state.responses, id, contact_window)
+                || is_recent(&state.core_responses, id, window)
+        })
     }
 
     /// Call this at each sign of a leader, or of a candidate that has this replica's vote.
-    pub(crate) fn note_leader(&self) {
-        self.seen.lock().leader = Instant::now();
+    pub(crate) fn record_leader_contact(&self) {
+        self.state.lock().leader_contact = Instant::now();
     }
 
     pub(crate) fn set_members(&self, members: &Arc<StoredMembership>) {
-        self.seen.lock().members = Arc::clone(members);
+        self.state.lock().members = Arc::clone(members);
     }
 
     /// Sets the index before which all replicas have the log durably. The leader computes it and reports it to its followers.
     pub(crate) fn set_needed_from(&self, index: u64) {
-        self.seen.lock().needed_from = index;
+        self.state.lock().needed_from = index;
     }
 
     /// Index of the first log entry that another replica may lack, as far as is known; 0 if nothing is known.
     pub(crate) fn needed_from(&self) -> u64 {
-        self.seen.lock().needed_from
+        self.state.lock().needed_from
     }
 
-    pub(crate) fn answered_within(&self, replica: ReplicaId, time: Duration) -> bool {
-        within(&self.seen.lock().answers, replica, time)
+    pub(crate) fn has_recent_response(&self, replica: ReplicaId, window: Duration) -> bool {
+        is_recent(&self.state.lock().responses, replica, window)
     }
 
     /// The other members that have not answered within `time`, and their nodes.
-    pub(crate) fn silent(&self, time: Duration) -> Vec<(ReplicaId, NodeId)> {
-        let seen = self.seen.lock();
-        let members = seen.members.membership().nodes();
+    pub(crate) fn silent_members(&self, window: Duration) -> Vec<(ReplicaId, NodeId)> {
+        let state = self.state.lock();
+        let members = state.members.membership().nodes();
         let members = members.map(|(id, node)| (ReplicaId(*id), *node));
         members
-            .filter(|(id, _)| *id != self.me && !within(&seen.answers, *id, time))
+            .filter(|(id, _)| *id != self.me && !is_recent(&state.responses, *id, window))
             .collect()
     }
 
     /// When there was last a sign of a leader.
-    pub(crate) fn leader_at(&self) -> Instant {
-        self.seen.lock().leader
+    pub(crate) fn last_leader_contact(&self) -> Instant {
+        self.state.lock().leader_contact
     }
 
     /// Time since another replica last answered, or since this one was opened.
     pub(crate) fn silence_of(&self, replica: ReplicaId) -> Duration {
-        self.seen.lock().silence_of(replica)
+        self.state.lock().silence_of(replica)
     }
 
     /// Time since a majority of the voters last answered; this replica always counts. During a change of members both sets need
     /// a majority.
     pub(crate) fn quorum_silence(&self) -> Duration {
-        let seen = self.seen.lock();
+        let state = self.state.lock();
         let age = |id: &u64| {
             if *id == self.me.0 {
                 Duration::ZERO
             } else {
-                seen.silence_of(ReplicaId(*id))
+                state.silence_of(ReplicaId(*id))
             }
         };
-        let sets = seen.members.membership().get_joint_config();
+        let sets = state.members.membership().get_joint_config();
         let silences = sets.iter().filter(|set| !set.is_empty()).map(|set| {
             let mut ages: Vec<Duration> = set.iter().map(age).collect();
             ages.sort_unstable();
@@ -135,21 +141,28 @@ impl Contact {
     }
 }
 
-impl Seen {
+impl ContactState {
     fn silence_of(&self, replica: ReplicaId) -> Duration {
-        self.answers.get(&replica).unwrap_or(&self.opened).elapsed()
+        self.responses
+            .get(&replica)
+            .unwrap_or(&self.opened_at)
+            .elapsed()
     }
 }
 
-fn within(responses: &BTreeMap<ReplicaId, Instant>, replica: ReplicaId, time: Duration) -> bool {
+fn is_recent(
+    responses: &BTreeMap<ReplicaId, Instant>,
+    replica: ReplicaId,
+    window: Duration,
+) -> bool {
     let at = responses.get(&replica);
-    at.is_some_and(|at| at.elapsed() <= time)
+    at.is_some_and(|at| at.elapsed() <= window)
 }
 
 /// Whether the replicas that `has` accepts are a majority of the voters. During a change of members both sets need one.
-pub(crate) fn is_majority(members: &Membership, has: impl Fn(ReplicaId) -> bool) -> bool {
+pub(crate) fn is_majority(members: &Membership, includes: impl Fn(ReplicaId) -> bool) -> bool {
     members.get_joint_config().iter().all(|set| {
-        let count = set.iter().filter(|id| has(ReplicaId(**id))).count();
+        let count = set.iter().filter(|id| includes(ReplicaId(**id))).count();
         2 * count > set.len()
     })
 }
@@ -175,21 +188,26 @@ mod tests {
 
     /// The silence of a majority is that of its most silent member.
     #[tokio::test(start_paused = true)]
-    async fn silence_is_that_of_a_majority() {
-        let contact = Contact::new(ReplicaId(1));
+    async fn quorum_silence_tracks_majority_of_voters() {
+        let contact = LastContact::new(ReplicaId(1));
         assert_eq!(contact.quorum_silence(), Duration::ZERO, "no voters yet");
         contact.set_members(&Arc::new(members(&[&[1, 2, 3]])));
         tokio::time::advance(SECOND).await;
         assert_eq!(contact.quorum_silence(), SECOND, "since it was opened");
-        contact.note_answer(ReplicaId(2));
+        contact.record_response(ReplicaId(2));
         assert_eq!(contact.quorum_silence(), Duration::ZERO);
         tokio::time::advance(SECOND).await;
-        contact.note_answer(ReplicaId(9));
+        contact.record_response(ReplicaId(9));
         assert_eq!(contact.quorum_silence(), SECOND, "a learner does not count");
-        contact.note_answer(ReplicaId(2));
-        let silent = |contact: &Contact| contact.silent(SECOND).into_iter().map(|(id, _)| id.0);
+        contact.record_response(ReplicaId(2));
+        let silent = |contact: &LastContact| {
+            contact
+                .silent_members(SECOND)
+                .into_iter()
+                .map(|(id, _)| id.0)
+        };
         assert!(silent(&contact).eq([3]));
-        contact.note_answer(ReplicaId(3));
+        contact.record_response(ReplicaId(3));
         assert_eq!(silent(&contact).count(), 0);
         contact.set_members(&Arc::new(members(&[&[1]])));
         assert_eq!(contact.quorum_silence(), Duration::ZERO, "the only voter");
@@ -197,17 +215,17 @@ mod tests {
 
     /// While replica 3 is replaced by 4, replica 2 alone completes both majorities. Neither 3 nor 4 does.
     #[tokio::test(start_paused = true)]
-    async fn during_a_change_both_majorities_count() {
-        let contact = Contact::new(ReplicaId(1));
+    async fn joint_consensus_requires_both_majorities() {
+        let contact = LastContact::new(ReplicaId(1));
         contact.set_members(&Arc::new(members(&[&[1, 2, 3], &[1, 2, 4]])));
         tokio::time::advance(SECOND).await;
-        contact.note_answer(ReplicaId(4));
+        contact.record_response(ReplicaId(4));
         assert_eq!(contact.quorum_silence(), SECOND);
-        contact.note_answer(ReplicaId(2));
+        contact.record_response(ReplicaId(2));
         assert_eq!(contact.quorum_silence(), Duration::ZERO);
 
         let members = members(&[&[1, 2, 3], &[1, 2, 4]]);
-        let majority = |has: &[u64]| is_majority(members.membership(), |id| has.contains(&id.0));
+        let majority = |ids: &[u64]| is_majority(members.membership(), |id| ids.contains(&id.0));
         assert!(majority(&[1, 2]));
         assert!(!majority(&[1, 4]));
         assert!(majority(&[1, 3, 4]));

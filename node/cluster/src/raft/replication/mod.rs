@@ -6,7 +6,7 @@ mod follower;
 mod last_contact;
 mod remote;
 
-pub(super) use self::append::{Appends, nothing_behind};
+pub(super) use self::append::{AppendSender, empty_append};
 pub(super) use self::follower::{Follower, Local};
-pub(super) use self::last_contact::{Contact, is_majority};
+pub(super) use self::last_contact::{LastContact, is_majority};
 pub(super) use self::remote::{CallError, Remote, Remotes};

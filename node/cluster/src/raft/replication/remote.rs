@@ -10,9 +10,9 @@ use roost_proto::peer::{RaftRequest, Request, raft_request, request, response};
 use roost_state::storage;
 
 use super::super::timing::Timing;
-use super::super::types::codec::{Code, decode_message, encode_message};
+use super::super::types::codec::{Codec, decode_message, encode_message};
 use super::super::types::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
-use super::last_contact::Contact;
+use super::last_contact::LastContact;
 use crate::peer::{self, Lane, Peers};
 
 /// Reaches the other replicas of a group. Cheap to clone.
@@ -21,7 +21,7 @@ pub(crate) struct Remotes {
     pub me: ReplicaId,
     pub peers: Arc<dyn Peers>,
     pub timing: Timing,
-    pub contact: Contact,
+    pub contact: LastContact,
 }
 
 /// Another replica of the group.
@@ -31,7 +31,7 @@ pub(crate) struct Remote {
     pub node: NodeId,
     pub timing: Timing,
     peers: Arc<dyn Peers>,
-    contact: Contact,
+    contact: LastContact,
 }
 
 /// Why a request to another replica has no answer.
@@ -46,7 +46,7 @@ pub(crate) enum CallError {
     #[error("the answer does not match the request")]
     Mismatch,
     #[error("another leader has written to the log meanwhile")]
-    Overtaken,
+    Superseded,
     #[error("no majority of the voters answers, so this leader sends no appends")]
     NoQuorum,
 }
@@ -65,7 +65,7 @@ impl Remotes {
 
 impl Remote {
     /// Sends a request. Its kind tells what the answer is.
-    pub(crate) async fn call<T: Code>(
+    pub(crate) async fn call<T: Codec>(
         &self,
         lane: Lane,
         deadline: Duration,
@@ -81,7 +81,7 @@ impl Remote {
         let response = self.peers.call(self.node, lane, deadline, request).await?;
         match response.response {
             Some(response::Response::Raft(response)) => {
-                self.contact.note_answer(self.replica);
+                self.contact.record_response(self.replica);
                 Ok(decode_message("answer of another replica", response.body)?)
             }
             Some(response::Response::Failure(failure)) => {
@@ -102,40 +102,40 @@ impl Remote {
     }
 
     /// Sends an append without entries: it only shows that this replica leads, and what is committed.
-    pub(crate) async fn append_nothing(
+    pub(crate) async fn append_empty(
         &self,
         request: &AppendRequest,
         deadline: Duration,
     ) -> Result<AppendResponse, CallError> {
-        self.expect_majority(request, deadline).await?;
+        self.check_quorum(request, deadline).await?;
         self.append(Lane::Control, request, deadline).await
     }
 
     /// Fails if no majority of the voters has answered recently. Followers take every append as a sign of a working leader, so
     /// a leader that can send but not receive would never be replaced. Such a leader first sends a pre-vote request, to find
     /// out whether the other replica answers.
-    pub(crate) async fn expect_majority(
+    pub(crate) async fn check_quorum(
         &self,
         request: &AppendRequest,
         deadline: Duration,
     ) -> Result<(), CallError> {
-        if self.is_alone() {
+        if self.has_lost_quorum() {
             let probe = VoteRequest::new(request.vote, request.prev_log_id);
             self.pre_vote(&probe, deadline).await?;
-            if self.is_alone() {
+            if self.has_lost_quorum() {
                 return Err(CallError::NoQuorum);
             }
         }
         Ok(())
     }
 
-    fn is_alone(&self) -> bool {
+    fn has_lost_quorum(&self) -> bool {
         self.contact.quorum_silence() > self.timing.quorum_silence_max()
     }
 
     /// Notes that openraft's core on the other replica has answered the core here.
-    pub(crate) fn note_core(&self) {
-        self.contact.note_core(self.replica);
+    pub(crate) fn record_core_response(&self) {
+        self.contact.record_core_response(self.replica);
     }
 
     /// Sends a pre-vote request: would the other replica vote for this one? The request changes nothing there, so it also

@@ -17,25 +17,25 @@ use super::transfer::{Chunk, ChunkReader};
 pub struct Export {
     chunks: ChunkReader,
     last: Option<LogId>,
-    expires: Instant,
+    expires_at: Instant,
     home: Home,
 }
 
 impl Export {
-    pub(in crate::raft) fn new(frozen: FrozenState, life: Duration) -> Self {
-        let expires = Instant::now() + life;
+    pub(in crate::raft) fn new(snapshot: FrozenState, ttl: Duration) -> Self {
+        let expires_at = Instant::now() + ttl;
         Self {
-            last: frozen.progress.applied,
-            home: frozen.home,
-            chunks: ChunkReader::new(frozen, Vote::default(), expires),
-            expires,
+            last: snapshot.progress.applied,
+            home: snapshot.home,
+            chunks: ChunkReader::new(snapshot, Vote::default(), expires_at),
+            expires_at,
         }
     }
 
     /// When the time of a snapshot is over ([`Timing::snapshot_life`](crate::raft::Timing::snapshot_life)).
     #[must_use]
-    pub fn expires(&self) -> Instant {
-        self.expires
+    pub fn expires_at(&self) -> Instant {
+        self.expires_at
     }
 
     /// The replica and the generation of the state.
@@ -94,7 +94,7 @@ impl ExportedRows {
     ///
     /// # Errors
     /// It is damaged, or of a newer format.
-    pub fn of(chunk: Bytes) -> Result<Self, Error> {
+    pub fn decode(chunk: Bytes) -> Result<Self, Error> {
         let chunk: Chunk = decode_message("chunk of a snapshot", chunk)?;
         Ok(Self {
             rows: chunk.rows,

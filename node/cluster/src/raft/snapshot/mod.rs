@@ -10,10 +10,10 @@ mod throttle;
 mod transfer;
 
 pub use self::export::{Export, ExportedRows};
-pub use self::incoming::Receiving;
+pub use self::incoming::ReceiveProgress;
 pub(super) use self::incoming::SnapshotReceiver;
 pub(super) use self::outgoing::{SendError, SnapshotSender};
 pub use self::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
 pub(super) use self::transfer::{
-    Chunk, ChunkAnswer, ChunkWriter, Total, copy, current, meta, reject,
+    Chunk, ChunkResponse, ChunkWriter, Total, copy, corrupt_snapshot, current, meta,
 };

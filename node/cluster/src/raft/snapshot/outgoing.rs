@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use roost_base::limits::Pace;
+use roost_base::limits::ByteThrottle;
 use roost_base::metrics;
 use roost_proto::peer::raft_request;
 use roost_state::storage;
 use tokio::time::Instant;
 
-use super::super::replication::{CallError, Remote, nothing_behind};
-use super::super::timing::CHUNK_TRIES_MAX;
+use super::super::replication::{CallError, Remote, empty_append};
+use super::super::timing::CHUNK_ATTEMPTS_MAX;
 use super::super::types::codec::encode_message;
 use super::super::types::{AppendResponse, FrozenState, LogId, Vote};
 use super::throttle::{SNAPSHOTS_MAX, SnapshotLimits};
-use super::transfer::{Chunk, ChunkAnswer, ChunkReader};
+use super::transfer::{Chunk, ChunkReader, ChunkResponse};
 use crate::peer::Lane;
 
 /// Sends snapshots to one replica, one after the other.
@@ -22,7 +22,7 @@ pub(crate) struct SnapshotSender {
     remote: Remote,
     limits: Arc<SnapshotLimits>,
     /// How many snapshots to the other replica have timed out.
-    expired: u32,
+    timeouts: u32,
 }
 
 /// Why a snapshot was not sent.
@@ -35,7 +35,7 @@ pub(crate) enum SendError {
     #[error("the snapshot was not sent within a sixth of storage.purge_deadline_ms")]
     Expired,
     #[error("this node already sends {SNAPSHOTS_MAX} snapshots")]
-    NoTurn,
+    Busy,
     /// The state here cannot be read: the group must end.
     #[error(transparent)]
     Read(storage::Error),
@@ -46,7 +46,7 @@ impl SnapshotSender {
         Self {
             remote,
             limits,
-            expired: 0,
+            timeouts: 0,
         }
     }
 
@@ -54,22 +54,22 @@ impl SnapshotSender {
     pub(crate) async fn send(
         &mut self,
         vote: Vote,
-        frozen: FrozenState,
+        snapshot: FrozenState,
         deadline: Duration,
     ) -> Result<Vote, SendError> {
-        let upto = frozen.progress.applied;
-        if let Some(vote) = self.lacks_nothing(vote, upto, deadline).await? {
+        let last_log_id = snapshot.progress.applied;
+        if let Some(vote) = self.probe_up_to_date(vote, last_log_id, deadline).await? {
             return Ok(vote);
         }
         let limits = Arc::clone(&self.limits);
-        let _turn = limits.turn().ok_or(SendError::NoTurn)?;
-        let own = (self.expired > 0).then(|| limits.pace.hurried(self.expired));
-        let pace = own.as_ref().unwrap_or(&limits.pace);
-        let expires = Instant::now() + self.remote.timing.snapshot_life;
-        let mut chunks = ChunkReader::new(frozen, vote, expires);
+        let _permit = limits.try_acquire().ok_or(SendError::Busy)?;
+        let boosted = (self.timeouts > 0).then(|| limits.rate_limiter.for_retry(self.timeouts));
+        let rate_limiter = boosted.as_ref().unwrap_or(&limits.rate_limiter);
+        let expires_at = Instant::now() + self.remote.timing.snapshot_lifetime;
+        let mut chunks = ChunkReader::new(snapshot, vote, expires_at);
         loop {
-            if chunks.expired() {
-                self.note_expired(chunks.bytes());
+            if chunks.is_expired() {
+                self.record_timeout(chunks.bytes());
                 return Err(SendError::Expired);
             }
             // The receiver's answer to the last chunk always ends the transfer.
@@ -77,10 +77,12 @@ impl SnapshotSender {
                 let reason = "the receiver waits for more chunks".to_owned();
                 return Err(SendError::Rejected(reason));
             };
-            match self.send_chunk(&chunk, pace, deadline).await? {
-                ChunkAnswer::Next => {}
-                ChunkAnswer::Installed(vote) | ChunkAnswer::HigherVote(vote) => return Ok(vote),
-                ChunkAnswer::Rejected(reason) => return Err(SendError::Rejected(reason)),
+            match self.send_chunk(&chunk, rate_limiter, deadline).await? {
+                ChunkResponse::Next => {}
+                ChunkResponse::Installed(vote) | ChunkResponse::HigherVote(vote) => {
+                    return Ok(vote);
+                }
+                ChunkResponse::Rejected(reason) => return Err(SendError::Rejected(reason)),
             }
         }
     }
@@ -91,14 +93,14 @@ impl SnapshotSender {
     /// This corrects openraft 0.9, which finds the index up to which two logs agree by sending entries. A leader that restarts
     /// quickly with a completely purged log has no entries to send. It would send a snapshot to every follower of every shard,
     /// although no follower lacks anything. An append without entries asks the same question.
-    async fn lacks_nothing(
+    async fn probe_up_to_date(
         &self,
         vote: Vote,
-        upto: Option<LogId>,
+        last_log_id: Option<LogId>,
         deadline: Duration,
     ) -> Result<Option<Vote>, CallError> {
-        let probe = nothing_behind(vote, upto, upto);
-        Ok(match self.remote.append_nothing(&probe, deadline).await? {
+        let probe = empty_append(vote, last_log_id, last_log_id);
+        Ok(match self.remote.append_empty(&probe, deadline).await? {
             AppendResponse::Success => Some(vote),
             AppendResponse::HigherVote(higher) => Some(higher),
             AppendResponse::PartialSuccess(_) | AppendResponse::Conflict => None,
@@ -108,20 +110,20 @@ impl SnapshotSender {
     async fn send_chunk(
         &self,
         chunk: &Chunk,
-        pace: &Pace,
+        rate_limiter: &ByteThrottle,
         deadline: Duration,
-    ) -> Result<ChunkAnswer, CallError> {
+    ) -> Result<ChunkResponse, CallError> {
         let body = encode_message(chunk);
-        pace.wait(body.len()).await;
+        rate_limiter.wait(body.len()).await;
         metrics::SENT_SNAPSHOT_BYTES
             .handle()
             .increment(body.len() as u64);
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            tries += 1;
+            attempts += 1;
             let body = raft_request::Body::SnapshotChunk(body.clone());
             match self.remote.call(Lane::Bulk, deadline, body).await {
-                Err(CallError::Peer(_)) if tries < CHUNK_TRIES_MAX => {
+                Err(CallError::Peer(_)) if attempts < CHUNK_ATTEMPTS_MAX => {
                     tokio::time::sleep(self.remote.timing.backoff()).await;
                 }
                 response => return response,
@@ -131,14 +133,14 @@ impl SnapshotSender {
 
     /// Counts a time-out, so that the next attempt has a higher rate. That may delay messages, but a snapshot that never
     /// arrives would cost the shard a replica.
-    fn note_expired(&mut self, bytes: u64) {
-        self.expired += 1;
+    fn record_timeout(&mut self, bytes: u64) {
+        self.timeouts += 1;
         metrics::EXPIRED_SNAPSHOTS.handle().increment(1);
         tracing::warn!(
             replica = self.remote.replica.0,
             node = %self.remote.node,
             sent_bytes = bytes,
-            attempts = self.expired,
+            attempts = self.timeouts,
             "a snapshot was not sent within a sixth of storage.purge_deadline_ms at raft.snapshot_bytes_per_second; it is \
              sent again from the start, at twice the rate"
         );

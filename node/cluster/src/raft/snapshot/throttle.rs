@@ -5,7 +5,7 @@
 //! keeps no view of its state, and tries again later with a newer one. A snapshot that timed out at the shared rate gets a
 //! higher rate of its own, or it would never arrive.
 
-use roost_base::limits::Pace;
+use roost_base::limits::ByteThrottle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Snapshots that a node sends at the same time; further ones wait. With two, a snapshot that waits for its receiver leaves no
@@ -16,14 +16,14 @@ pub const SNAPSHOTS_MAX: usize = 2;
 #[derive(Debug)]
 pub struct SnapshotLimits {
     /// The shared rate.
-    pub(crate) pace: Pace,
-    at_once_max: usize,
-    turns: Semaphore,
+    pub(crate) rate_limiter: ByteThrottle,
+    concurrent_max: usize,
+    permits: Semaphore,
 }
 
 /// Permission to send one snapshot, until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Turn<'a>(#[allow(dead_code, reason = "held")] SemaphorePermit<'a>);
+pub(crate) struct SendPermit<'a>(#[allow(dead_code, reason = "held")] SemaphorePermit<'a>);
 
 impl Default for SnapshotLimits {
     fn default() -> Self {
@@ -34,22 +34,22 @@ impl Default for SnapshotLimits {
 impl SnapshotLimits {
     /// Allows `bytes_per_second` in all, and `at_once_max` snapshots at a time.
     #[must_use]
-    pub fn new(bytes_per_second: u64, at_once_max: usize) -> Self {
+    pub fn new(bytes_per_second: u64, concurrent_max: usize) -> Self {
         Self {
-            pace: Pace::new(bytes_per_second),
-            at_once_max,
-            turns: Semaphore::new(at_once_max),
+            rate_limiter: ByteThrottle::new(bytes_per_second),
+            concurrent_max,
+            permits: Semaphore::new(concurrent_max),
         }
     }
 
     /// How many snapshots are being sent.
     #[must_use]
-    pub fn sending(&self) -> usize {
-        self.at_once_max - self.turns.available_permits()
+    pub fn active_count(&self) -> usize {
+        self.concurrent_max - self.permits.available_permits()
     }
 
-    pub(crate) fn turn(&self) -> Option<Turn<'_>> {
-        self.turns.try_acquire().ok().map(Turn)
+    pub(crate) fn try_acquire(&self) -> Option<SendPermit<'_>> {
+        self.permits.try_acquire().ok().map(SendPermit)
     }
 }
 
@@ -58,13 +58,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_are_few_and_come_back() {
+    fn permits_are_limited_and_released_on_drop() {
         let limits = SnapshotLimits::new(1_000, 2);
-        let turns = (limits.turn(), limits.turn());
-        assert!(turns.0.is_some() && turns.1.is_some() && limits.turn().is_none());
-        assert_eq!(limits.sending(), 2);
-        drop(turns);
-        assert!(limits.turn().is_some());
-        assert_eq!(limits.sending(), 0);
+        let permits = (limits.try_acquire(), limits.try_acquire());
+        assert!(permits.0.is_some() && permits.1.is_some() && limits.try_acquire().is_none());
+        assert_eq!(limits.active_count(), 2);
+        drop(permits);
+        assert!(limits.try_acquire().is_some());
+        assert_eq!(limits.active_count(), 0);
     }
 }

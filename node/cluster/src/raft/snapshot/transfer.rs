@@ -7,13 +7,13 @@
 
 use bytes::{Bytes, BytesMut};
 use roost_base::failpoints;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_state::storage::keys::{Home, home_range};
 use roost_state::storage::{Batch, Column, Error, value};
 use tokio::time::Instant;
 
-use super::super::apply::{States, read_progress};
-use super::super::types::codec::{Code, fields};
+use super::super::apply::{StateGenerations, read_progress};
+use super::super::types::codec::{Codec, fields};
 use super::super::types::{
     FrozenState, Progress, ReceivedState, Snapshot, SnapshotData, SnapshotMeta, Vote, random_id,
 };
@@ -21,7 +21,7 @@ use super::super::types::{
 /// Size of the rows in a chunk, in bytes. A chunk ends with the row that reaches it.
 pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
 
-const WHAT: &str = "row of a snapshot";
+const ROW_KIND: &str = "row of a snapshot";
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Chunk {
@@ -49,7 +49,7 @@ pub(crate) struct Total {
 
 /// The receiver's answer to a chunk.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum ChunkAnswer {
+pub(crate) enum ChunkResponse {
     /// Send the next chunk.
     Next,
     /// The snapshot is installed, or was not needed.
@@ -61,11 +61,11 @@ pub(crate) enum ChunkAnswer {
 }
 
 /// A snapshot of the current state.
-pub(crate) fn current(states: &States) -> Result<Snapshot, Error> {
-    let frozen = states.freeze()?;
+pub(crate) fn current(states: &StateGenerations) -> Result<Snapshot, Error> {
+    let snapshot = states.snapshot()?;
     Ok(Snapshot {
-        meta: meta(&frozen.progress),
-        snapshot: Box::new(SnapshotData::Frozen(frozen)),
+        meta: meta(&snapshot.progress),
+        snapshot: Box::new(SnapshotData::Frozen(snapshot)),
     })
 }
 
@@ -81,36 +81,36 @@ pub(crate) fn meta(progress: &Progress) -> SnapshotMeta {
 
 /// Splits a snapshot into chunks.
 pub(crate) struct ChunkReader {
-    frozen: FrozenState,
+    snapshot: FrozenState,
     stream: u64,
     vote: Vote,
     number: u32,
     /// The key at which the next chunk begins.
-    from: Bytes,
+    next_key: Bytes,
     total: Total,
     bytes: u64,
-    ended: bool,
-    expires: Instant,
+    is_done: bool,
+    expires_at: Instant,
 }
 
 impl ChunkReader {
     /// Begins a new transfer, which must end before `expires`: its view keeps deleted rows on the disk.
-    pub(crate) fn new(frozen: FrozenState, vote: Vote, expires: Instant) -> Self {
+    pub(crate) fn new(snapshot: FrozenState, vote: Vote, expires_at: Instant) -> Self {
         Self {
             stream: random_id(),
             vote,
             number: 0,
-            from: home_range(frozen.home).start,
+            next_key: home_range(snapshot.home).start,
             total: Total::default(),
             bytes: 0,
-            ended: false,
-            expires,
-            frozen,
+            is_done: false,
+            expires_at,
+            snapshot,
         }
     }
 
-    pub(crate) fn expired(&self) -> bool {
-        Instant::now() >= self.expires
+    pub(crate) fn is_expired(&self) -> bool {
+        Instant::now() >= self.expires_at
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -124,7 +124,7 @@ impl ChunkReader {
 
     /// The next chunk; `None` after the last.
     pub(crate) fn next(&mut self) -> Result<Option<Chunk>, Error> {
-        if self.ended {
+        if self.is_done {
             return Ok(None);
         }
         let rows = self.next_rows()?;
@@ -132,42 +132,42 @@ impl ChunkReader {
             stream: self.stream,
             number: self.number,
             vote: self.vote,
-            progress: self.frozen.progress.clone(),
+            progress: self.snapshot.progress.clone(),
             rows,
-            total: self.ended.then_some(self.total),
+            total: self.is_done.then_some(self.total),
         };
         self.number += 1;
         Ok(Some(chunk))
     }
 
     fn next_rows(&mut self) -> Result<Vec<(Bytes, Option<Bytes>)>, Error> {
-        let range = home_range(self.frozen.home);
-        let home_bytes = home_bytes(self.frozen.home);
+        let range = home_range(self.snapshot.home);
+        let prefix_len = home_prefix_len(self.snapshot.home);
         let mut rows = Vec::new();
         let mut bytes = 0;
         for row in self
-            .frozen
+            .snapshot
             .view
-            .scan(Column::State, self.from.clone()..range.end)
+            .scan(Column::State, self.next_key.clone()..range.end)
         {
             let (key, value) = row?;
             if bytes >= CHUNK_BYTES_MAX {
-                self.from = key;
+                self.next_key = key;
                 return Ok(rows);
             }
             let payload = if value.is_empty() {
                 None
             } else {
-                Some(value::open(WHAT, &key, value)?)
+                Some(value::decode_raw(ROW_KIND, &key, value)?)
             };
-            let key = key.slice(home_bytes..);
+            let key = key.slice(prefix_len..);
             self.total.add(&key, payload.as_ref());
             let row_bytes = key.len() + payload.as_ref().map_or(0, Bytes::len);
             bytes += row_bytes;
             self.bytes += row_bytes as u64;
             rows.push((key, payload));
         }
-        self.ended = true;
+        self.is_done = true;
         Ok(rows)
     }
 }
@@ -210,21 +210,21 @@ impl ChunkWriter {
     }
 
     /// Whether this is the last accepted chunk again: its answer was lost.
-    pub(crate) fn is_repeated(&self, chunk: &Chunk) -> bool {
+    pub(crate) fn is_duplicate(&self, chunk: &Chunk) -> bool {
         self.stream == chunk.stream && chunk.number.checked_add(1) == Some(self.next)
     }
 
     /// Writes a chunk's rows, without sync. Returns the complete state after the last chunk.
     pub(crate) fn accept(
         &mut self,
-        states: &States,
+        states: &StateGenerations,
         chunk: Chunk,
     ) -> Result<Option<ReceivedState>, Error> {
         if (chunk.stream, chunk.number, chunk.vote) != (self.stream, self.next, self.vote) {
-            return Err(reject("a chunk is missing"));
+            return Err(corrupt_snapshot("a chunk is missing"));
         }
         if chunk.progress != self.progress {
-            return Err(reject("its chunks belong to different states"));
+            return Err(corrupt_snapshot("its chunks belong to different states"));
         }
         let mut batch = Batch::default();
         let prefix = home_range(self.home).start;
@@ -234,7 +234,7 @@ impl ChunkWriter {
             key.extend_from_slice(&prefix);
             key.extend_from_slice(&suffix);
             let key = key.freeze();
-            let value = payload.map_or(Bytes::new(), |payload| value::seal(&key, &payload));
+            let value = payload.map_or(Bytes::new(), |payload| value::encode_raw(&key, &payload));
             batch.put(Column::State, key, value);
         }
         states.write(batch)?;
@@ -245,14 +245,14 @@ impl ChunkWriter {
         }
     }
 
-    fn finish(&self, states: &States, total: Total) -> Result<ReceivedState, Error> {
-        if total != self.total && !failpoints::on(Break::SnapshotUnchecked) {
-            return Err(reject(
+    fn finish(&self, states: &StateGenerations, total: Total) -> Result<ReceivedState, Error> {
+        if total != self.total && !failpoints::on(Failpoint::SnapshotUnchecked) {
+            return Err(corrupt_snapshot(
                 "the count or the checksum of its rows does not match",
             ));
         }
         if read_progress(states.view().store().as_ref(), self.home)? != self.progress {
-            return Err(reject("its state is not the announced one"));
+            return Err(corrupt_snapshot("its state is not the announced one"));
         }
         Ok(ReceivedState {
             home: self.home,
@@ -263,27 +263,27 @@ impl ChunkWriter {
 
 /// Copies a snapshot into another generation on the same node.
 pub(crate) fn copy(
-    frozen: FrozenState,
+    snapshot: FrozenState,
     home: Home,
-    states: &States,
+    states: &StateGenerations,
 ) -> Result<ReceivedState, Error> {
-    let mut sender = ChunkReader::new(frozen, Vote::default(), Instant::now());
-    let mut receiver = None;
-    while let Some(chunk) = sender.next()? {
-        let receiver = receiver.get_or_insert_with(|| ChunkWriter::new(home, &chunk));
-        if let Some(received) = receiver.accept(states, chunk)? {
+    let mut reader = ChunkReader::new(snapshot, Vote::default(), Instant::now());
+    let mut writer = None;
+    while let Some(chunk) = reader.next()? {
+        let writer = writer.get_or_insert_with(|| ChunkWriter::new(home, &chunk));
+        if let Some(received) = writer.accept(states, chunk)? {
             return Ok(received);
         }
     }
-    Err(reject("its last chunk is missing"))
+    Err(corrupt_snapshot("its last chunk is missing"))
 }
 
 /// The length of the home prefix of a key.
-fn home_bytes(home: Home) -> usize {
+fn home_prefix_len(home: Home) -> usize {
     home_range(home).start.len()
 }
 
-pub(crate) fn reject(detail: &str) -> Error {
+pub(crate) fn corrupt_snapshot(detail: &str) -> Error {
     Error::Corrupt {
         what: "snapshot",
         detail: detail.to_owned(),
@@ -293,7 +293,7 @@ pub(crate) fn reject(detail: &str) -> Error {
 fields!(Total: rows, checksum);
 fields!(Chunk: stream, number, vote, progress, total, rows);
 
-impl Code for ChunkAnswer {
+impl Codec for ChunkResponse {
     fn put(&self, out: &mut BytesMut) {
         match self {
             Self::Next => 0_u8.put(out),

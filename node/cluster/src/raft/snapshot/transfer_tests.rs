@@ -35,7 +35,7 @@ fn state(sizes: &[usize]) -> (MemoryStore, FrozenState) {
     let mut batch = Batch::default();
     let mut put = |key: Key<'_>, payload: Option<Vec<u8>>| {
         let key = key.encode();
-        let value = payload.map_or(Bytes::new(), |payload| value::seal(&key, &payload));
+        let value = payload.map_or(Bytes::new(), |payload| value::encode_raw(&key, &payload));
         batch.put(Column::State, key, value);
     };
     put(
@@ -47,28 +47,28 @@ fn state(sizes: &[usize]) -> (MemoryStore, FrozenState) {
         put(Key::Entry(FROM, "user", seq as u64), payload);
     }
     store.write(batch).unwrap();
-    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
-    let SnapshotData::Frozen(frozen) = *current(&states).unwrap().snapshot else {
+    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let SnapshotData::Frozen(snapshot) = *current(&states).unwrap().snapshot else {
         unreachable!("the current state is frozen");
     };
-    (store, frozen)
+    (store, snapshot)
 }
 
-fn chunks(frozen: FrozenState) -> Vec<Chunk> {
-    let mut sender = ChunkReader::new(frozen, Vote::new_committed(3, 1), Instant::now());
+fn chunks(snapshot: FrozenState) -> Vec<Chunk> {
+    let mut reader = ChunkReader::new(snapshot, Vote::new_committed(3, 1), Instant::now());
     let mut chunks = Vec::new();
-    while let Some(chunk) = sender.next().unwrap() {
+    while let Some(chunk) = reader.next().unwrap() {
         chunks.push(decode_message("chunk", encode_message(&chunk)).unwrap());
     }
     chunks
 }
 
 fn receive(store: &MemoryStore, chunks: Vec<Chunk>) -> Result<Option<ReceivedState>, Error> {
-    let states = States::open(Arc::new(store.clone()), ShardId(0), TO.replica).unwrap();
-    let mut receiver = ChunkWriter::new(TO, &chunks[0]);
+    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), TO.replica).unwrap();
+    let mut writer = ChunkWriter::new(TO, &chunks[0]);
     let mut received = None;
     for chunk in chunks {
-        received = receiver.accept(&states, chunk)?;
+        received = writer.accept(&states, chunk)?;
     }
     Ok(received)
 }
@@ -78,8 +78,8 @@ fn rows(store: &MemoryStore, home: Home) -> BTreeMap<Bytes, Option<Bytes>> {
     let rows = store.scan(Column::State, home_range(home));
     rows.map(|row| {
         let (key, value) = row.unwrap();
-        let payload = (!value.is_empty()).then(|| value::open("row", &key, value).unwrap());
-        (key.slice(home_bytes(home)..), payload)
+        let payload = (!value.is_empty()).then(|| value::decode_raw("row", &key, value).unwrap());
+        (key.slice(home_prefix_len(home)..), payload)
     })
     .collect()
 }
@@ -88,10 +88,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn a_state_arrives_whole(sizes in prop::collection::vec(0_usize..150_000, 0..12)) {
-        let (source, frozen) = state(&sizes);
+    fn transfers_complete_state(sizes in prop::collection::vec(0_usize..150_000, 0..12)) {
+        let (source, snapshot) = state(&sizes);
         let target = MemoryStore::new();
-        let chunks = chunks(frozen);
+        let chunks = chunks(snapshot);
         for chunk in &chunks {
             let bytes: usize = chunk.rows.iter().map(|(_, value)| value.as_ref().map_or(0, Bytes::len)).sum();
             prop_assert!(bytes <= CHUNK_BYTES_MAX + 150_000);
@@ -104,57 +104,57 @@ proptest! {
 
     /// If any part of a transfer is left out or changed on the way, the state is rejected.
     #[test]
-    fn a_changed_transfer_is_rejected(which: prop::sample::Index, how in 0..5) {
-        let (_, frozen) = state(&[200_000; 9]);
-        let mut chunks = chunks(frozen);
+    fn rejects_modified_transfer(chunk_index: prop::sample::Index, mutation in 0..5) {
+        let (_, snapshot) = state(&[200_000; 9]);
+        let mut chunks = chunks(snapshot);
         prop_assert!(chunks.len() > 3);
         // Not the first chunk: the inbox rejects a transfer that begins with a later one.
-        let at = 1 + which.index(chunks.len() - 1);
-        match how {
+        let at = 1 + chunk_index.index(chunks.len() - 1);
+        match mutation {
             0 => { chunks.remove(at); }
             1 => { chunks[at].rows.pop(); }
             2 => chunks[at].stream ^= 1,
             3 => chunks[at].progress.applied = None,
             _ => chunks[at].rows.push((Bytes::from_static(b"\x04more"), None)),
         }
-        let taken = receive(&MemoryStore::new(), chunks);
-        prop_assert!(!matches!(taken, Ok(Some(_))));
+        let result = receive(&MemoryStore::new(), chunks);
+        prop_assert!(!matches!(result, Ok(Some(_))));
     }
 }
 
 #[test]
-fn a_damaged_row_is_not_sent() {
+fn corrupt_row_is_not_sent() {
     let (store, _) = state(&[10; 3]);
     store.flip_bit(Column::State, &Key::Entry(FROM, "user", 1).encode());
-    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
-    let SnapshotData::Frozen(frozen) = *current(&states).unwrap().snapshot else {
+    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let SnapshotData::Frozen(snapshot) = *current(&states).unwrap().snapshot else {
         unreachable!("the current state is frozen");
     };
-    let mut sender = ChunkReader::new(frozen, Vote::default(), Instant::now());
-    assert!(matches!(sender.next(), Err(Error::Corrupt { .. })));
+    let mut reader = ChunkReader::new(snapshot, Vote::default(), Instant::now());
+    assert!(matches!(reader.next(), Err(Error::Corrupt { .. })));
 }
 
 /// A frozen view does not change when the state does.
 #[test]
-fn a_snapshot_is_of_one_moment() {
-    let (store, frozen) = state(&[10; 3]);
+fn snapshot_is_isolated_from_later_writes() {
+    let (store, snapshot) = state(&[10; 3]);
     let mut batch = Batch::default();
     batch.delete_range(Column::State, home_range(FROM));
     store.write(batch).unwrap();
-    let received = receive(&MemoryStore::new(), chunks(frozen)).unwrap();
+    let received = receive(&MemoryStore::new(), chunks(snapshot)).unwrap();
     assert!(received.is_some());
 }
 
 /// The next start removes the rows of an unfinished install. A view keeps its generation on disk.
 #[test]
-fn generations_come_and_go() {
-    let (store, frozen) = state(&[10; 3]);
-    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
-    let left_over = states.reserve();
-    copy(frozen, left_over, &states).unwrap();
-    assert!(!rows(&store, left_over).is_empty());
-    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
-    assert!(rows(&store, left_over).is_empty());
+fn removes_only_unused_generations() {
+    let (store, snapshot) = state(&[10; 3]);
+    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let leftover = states.reserve();
+    copy(snapshot, leftover, &states).unwrap();
+    assert!(!rows(&store, leftover).is_empty());
+    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    assert!(rows(&store, leftover).is_empty());
     assert!(!rows(&store, FROM).is_empty());
 
     let view = states.view();
@@ -168,9 +168,9 @@ fn generations_come_and_go() {
 
 /// openraft's worker may outlive its group. It then cannot write to the state of a group that was opened again.
 #[test]
-fn a_closed_state_is_not_written() {
+fn closed_state_rejects_writes() {
     let store = MemoryStore::new();
-    let states = States::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
+    let states = StateGenerations::open(Arc::new(store.clone()), ShardId(0), FROM.replica).unwrap();
     states.close();
     let mut batch = Batch::default();
     batch.put(Column::State, home_range(FROM).start, "late");

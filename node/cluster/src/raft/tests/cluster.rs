@@ -23,7 +23,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::super::{
-    GroupConfig, Keep, RaftGroup, Role, SnapshotLimits, Survivor, Timing, heartbeat, recover,
+    GroupConfig, LogRetention, RaftGroup, Role, SnapshotLimits, Survivor, Timing, heartbeat,
+    recover,
 };
 use crate::peer::{self, AttachmentId, Lane, Peers, PushSink};
 use crate::syncer::Syncer;
@@ -48,7 +49,7 @@ impl Machine for Counter {
         txn.put(total, after);
         // Rows of some size, so that a snapshot has several chunks.
         let row = Key::Entry(txn.home(), "counter", batch.time_ms).encode();
-        let value = value::seal(&row, &vec![7; 3_000]);
+        let value = value::encode_raw(&row, &vec![7; 3_000]);
         txn.put(row, value);
         // Also a row that has only a key.
         txn.put(Key::Trim(txn.home(), "counter").encode(), Bytes::new());
@@ -75,11 +76,11 @@ impl Machine for Counter {
 
 /// The batch that [`Counter`] stores under this number.
 pub(super) fn batch(number: u64) -> Bytes {
-    batch_of(number, FEATURE_LEVEL)
+    batch_with_level(number, FEATURE_LEVEL)
 }
 
 /// The same, with a given feature level.
-pub(super) fn batch_of(number: u64, feature_level: u32) -> Bytes {
+pub(super) fn batch_with_level(number: u64, feature_level: u32) -> Bytes {
     let batch = Batch {
         time_ms: number,
         feature_level,
@@ -93,34 +94,34 @@ pub(super) fn node(number: u64) -> NodeId {
 }
 
 /// A check that runs at every answer that leaves a node.
-pub(super) type AtAnswer = Arc<dyn Fn(u64, &MemoryStore, &Request) + Send + Sync>;
+pub(super) type ResponseHook = Arc<dyn Fn(u64, &MemoryStore, &Request) + Send + Sync>;
 
 #[derive(Clone, Default)]
-pub(super) struct Net(Arc<Mutex<Wires>>);
+pub(super) struct Net(Arc<Mutex<NetState>>);
 
 #[derive(Default)]
-struct Wires {
+struct NetState {
     up: BTreeMap<NodeId, (u64, Arc<RaftGroup>, MemoryStore)>,
     /// Directed links that are cut: nothing passes from the first node to the second.
-    cut: BTreeSet<(NodeId, NodeId)>,
-    at_answer: Option<AtAnswer>,
+    blocked: BTreeSet<(NodeId, NodeId)>,
+    response_hook: Option<ResponseHook>,
     /// Additional delay of entries, as on a link with low bandwidth.
-    entries_take: Duration,
+    entry_delay: Duration,
     /// A node whose entries never arrive, though all its other messages do.
-    mute: Option<NodeId>,
+    muted: Option<NodeId>,
     /// Nodes whose processes have died. All other nodes notice this at once.
-    lost: watch::Sender<BTreeSet<NodeId>>,
+    unreachable: watch::Sender<BTreeSet<NodeId>>,
 }
 
 /// One node's connection to the network.
-struct Plug {
+struct NetPeers {
     from: NodeId,
     net: Net,
 }
 
-const ONE_WAY: Duration = Duration::from_micros(500);
+const ONE_WAY_LATENCY: Duration = Duration::from_micros(500);
 
-impl Peers for Plug {
+impl Peers for NetPeers {
     fn call(
         &self,
         to: NodeId,
@@ -128,16 +129,16 @@ impl Peers for Plug {
         deadline: Duration,
         request: Request,
     ) -> BoxFuture<'_, Result<Response, peer::Error>> {
-        let passed = async move {
-            let longer = match (lane, &*self.net.0.lock()) {
-                (Lane::Traffic, net) if net.mute == Some(self.from) => {
+        let exchange = async move {
+            let delay = match (lane, &*self.net.0.lock()) {
+                (Lane::Traffic, net) if net.muted == Some(self.from) => {
                     return Err(peer::Error::Unreachable(to));
                 }
-                (Lane::Traffic, net) => net.entries_take,
+                (Lane::Traffic, net) => net.entry_delay,
                 _ => Duration::ZERO,
             };
-            tokio::time::sleep(ONE_WAY + longer).await;
-            let Some((number, group, store)) = self.net.reach(self.from, to) else {
+            tokio::time::sleep(ONE_WAY_LATENCY + delay).await;
+            let Some((number, group, store)) = self.net.route(self.from, to) else {
                 return Err(peer::Error::Unreachable(to));
             };
             let response = match request.request.clone() {
@@ -145,16 +146,16 @@ impl Peers for Plug {
                     group.handle(raft).await.map(response::Response::Raft)
                 }
                 Some(request::Request::Heartbeats(heartbeats)) => Ok(
-                    response::Response::Heartbeats(heartbeat::hear([group], &heartbeats)),
+                    response::Response::Heartbeats(heartbeat::handle([group], &heartbeats)),
                 ),
                 _ => return Err(peer::Error::Unreachable(to)),
             };
-            let at_answer = self.net.0.lock().at_answer.clone();
-            if let Some(check) = at_answer {
+            let hook = self.net.0.lock().response_hook.clone();
+            if let Some(check) = hook {
                 check(number, &store, &request);
             }
-            tokio::time::sleep(ONE_WAY).await;
-            if self.net.reach(to, self.from).is_none() {
+            tokio::time::sleep(ONE_WAY_LATENCY).await;
+            if self.net.route(to, self.from).is_none() {
                 return Err(peer::Error::TimedOut(to));
             }
             Ok(Response {
@@ -162,8 +163,8 @@ impl Peers for Plug {
             })
         };
         async move {
-            let answered = tokio::time::timeout(deadline, passed).await;
-            answered.unwrap_or(Err(peer::Error::TimedOut(to)))
+            let result = tokio::time::timeout(deadline, exchange).await;
+            result.unwrap_or(Err(peer::Error::TimedOut(to)))
         }
         .boxed()
     }
@@ -182,16 +183,16 @@ impl Peers for Plug {
 
     fn detach(&self, _: NodeId, _: Detach) {}
 
-    fn lost(&self) -> watch::Receiver<BTreeSet<NodeId>> {
-        self.net.0.lock().lost.subscribe()
+    fn unreachable_nodes(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.net.0.lock().unreachable.subscribe()
     }
 }
 
 impl Net {
-    fn reach(&self, from: NodeId, to: NodeId) -> Option<(u64, Arc<RaftGroup>, MemoryStore)> {
-        let wires = self.0.lock();
-        let open = !wires.cut.contains(&(from, to)) && wires.up.contains_key(&from);
-        open.then(|| wires.up.get(&to).cloned()).flatten()
+    fn route(&self, from: NodeId, to: NodeId) -> Option<(u64, Arc<RaftGroup>, MemoryStore)> {
+        let state = self.0.lock();
+        let open = !state.blocked.contains(&(from, to)) && state.up.contains_key(&from);
+        open.then(|| state.up.get(&to).cloned()).flatten()
     }
 }
 
@@ -207,50 +208,50 @@ pub(super) struct Cluster {
     /// The replica on each node.
     replicas: BTreeMap<u64, ReplicaId>,
     nodes: BTreeMap<u64, Node>,
-    snapshots: Snapshots,
+    snapshots: SnapshotSettings,
     /// Duration of each sync; if `None`, a sync takes no time.
-    syncs_take: Option<Arc<Mutex<Duration>>>,
+    sync_latency: Option<Arc<Mutex<Duration>>>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Snapshots {
+pub(super) struct SnapshotSettings {
     pub bytes_per_second: u64,
-    pub life: Duration,
+    pub ttl: Duration,
 }
 
-impl Snapshots {
-    const QUICK: Self = Self {
+impl SnapshotSettings {
+    const UNTHROTTLED: Self = Self {
         bytes_per_second: 1 << 40,
-        life: Timing::LOCAL.snapshot_life,
+        ttl: Timing::LOCAL.snapshot_lifetime,
     };
 }
 
 impl Cluster {
     /// Nodes 1 to 3, with a group that has a leader.
     pub(super) async fn start(seed: u64) -> Self {
-        Self::start_of(3, seed).await
+        Self::start_with_nodes(3, seed).await
     }
 
     /// Nodes 1 to `nodes`, with a group that has a leader.
-    pub(super) async fn start_of(nodes: u64, seed: u64) -> Self {
-        Self::start_with(nodes, seed, Snapshots::QUICK).await
+    pub(super) async fn start_with_nodes(nodes: u64, seed: u64) -> Self {
+        Self::start_with(nodes, seed, SnapshotSettings::UNTHROTTLED).await
     }
 
     /// The same, with these limits for snapshots.
-    pub(super) async fn start_with(nodes: u64, seed: u64, snapshots: Snapshots) -> Self {
-        Self::found(nodes, seed, snapshots, None).await
+    pub(super) async fn start_with(nodes: u64, seed: u64, snapshots: SnapshotSettings) -> Self {
+        Self::bootstrap(nodes, seed, snapshots, None).await
     }
 
     /// Nodes 1 to 3, with disks that [`Cluster::slow_syncs`] can slow down.
-    pub(super) async fn start_on_disks(seed: u64) -> Self {
-        Self::found(3, seed, Snapshots::QUICK, Some(Arc::default())).await
+    pub(super) async fn start_with_sync_latency(seed: u64) -> Self {
+        Self::bootstrap(3, seed, SnapshotSettings::UNTHROTTLED, Some(Arc::default())).await
     }
 
-    async fn found(
+    async fn bootstrap(
         nodes: u64,
         seed: u64,
-        snapshots: Snapshots,
-        syncs_take: Option<Arc<Mutex<Duration>>>,
+        snapshots: SnapshotSettings,
+        sync_latency: Option<Arc<Mutex<Duration>>>,
     ) -> Self {
         super::super::seed(seed + crate::testing::seed());
         let mut cluster = Self {
@@ -259,7 +260,7 @@ impl Cluster {
             replicas: BTreeMap::new(),
             nodes: BTreeMap::new(),
             snapshots,
-            syncs_take,
+            sync_latency,
         };
         let members: BTreeMap<ReplicaId, NodeId> = (1..=nodes)
             .map(|number| (ReplicaId(number), node(number)))
@@ -285,29 +286,29 @@ impl Cluster {
     }
 
     /// Delays all entries by `longer` from now on.
-    pub(super) fn slow_entries(&self, longer: Duration) {
-        self.net.0.lock().entries_take = longer;
+    pub(super) fn set_entry_delay(&self, delay: Duration) {
+        self.net.0.lock().entry_delay = delay;
     }
 
     /// Makes each sync on each node take this long from now on.
-    pub(super) fn slow_syncs(&self, take: Duration) {
-        *self.syncs_take.as_ref().unwrap().lock() = take;
+    pub(super) fn set_sync_latency(&self, latency: Duration) {
+        *self.sync_latency.as_ref().unwrap().lock() = latency;
     }
 
     fn syncer(&self, store: Arc<dyn Store>) -> Syncer {
-        match self.syncs_take.clone() {
+        match self.sync_latency.clone() {
             None => Syncer::inline(store, |_| ()),
-            Some(take) => Syncer::slow(store, move || *take.lock(), |_| ()),
+            Some(latency) => Syncer::slow(store, move || *latency.lock(), |_| ()),
         }
     }
 
     /// Drops all entries that a node sends from now on.
     pub(super) fn mute(&self, number: u64) {
-        self.net.0.lock().mute = Some(node(number));
+        self.net.0.lock().muted = Some(node(number));
     }
 
-    pub(super) fn at_answer(&self, check: AtAnswer) {
-        self.net.0.lock().at_answer = Some(check);
+    pub(super) fn set_response_hook(&self, check: ResponseHook) {
+        self.net.0.lock().response_hook = Some(check);
     }
 
     /// Opens a node's replica with the data on its disk.
@@ -315,7 +316,7 @@ impl Cluster {
         let disk = self.disk(number);
         let replica = self.replicas[&number];
         let store: Arc<dyn Store> = Arc::new(disk.clone());
-        let peers: Arc<dyn Peers> = Arc::new(Plug {
+        let peers: Arc<dyn Peers> = Arc::new(NetPeers {
             from: node(number),
             net: self.net.clone(),
         });
@@ -327,25 +328,26 @@ impl Cluster {
             machine: Arc::new(Counter),
             peers: Arc::clone(&peers),
             timing: Timing {
-                snapshot_life: self.snapshots.life,
+                snapshot_lifetime: self.snapshots.ttl,
                 ..Timing::LOCAL
             },
             log_cache_bytes_max: 1 << 20,
-            pace: Arc::new(SnapshotLimits::new(self.snapshots.bytes_per_second, 2)),
+            snapshot_limits: Arc::new(SnapshotLimits::new(self.snapshots.bytes_per_second, 2)),
             effects: Arc::new(|_| ()),
         });
         let group = Arc::new(group.await.unwrap());
-        let wires = (number, group.clone(), disk);
+        let state = (number, group.clone(), disk);
         {
             let mut net = self.net.0.lock();
-            net.up.insert(node(number), wires);
-            net.lost.send_if_modified(|lost| lost.remove(&node(number)));
+            net.up.insert(node(number), state);
+            net.unreachable
+                .send_if_modified(|unreachable| unreachable.remove(&node(number)));
         }
-        let ticking = group.clone();
+        let ticker_group = group.clone();
         let ticker = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Timing::LOCAL.heartbeat).await;
-                heartbeat::send([Arc::clone(&ticking)], &peers).await;
+                heartbeat::send([Arc::clone(&ticker_group)], &peers).await;
             }
         });
         self.nodes.insert(number, Node { group, ticker });
@@ -357,7 +359,8 @@ impl Cluster {
         {
             let mut net = self.net.0.lock();
             net.up.remove(&node_id);
-            net.lost.send_if_modified(|lost| lost.insert(node_id));
+            net.unreachable
+                .send_if_modified(|unreachable| unreachable.insert(node_id));
         }
         let Some(dead) = self.nodes.remove(&number) else {
             return;
@@ -394,28 +397,29 @@ impl Cluster {
         self.open(number).await;
     }
 
-    pub(super) fn cut(&self, from: u64, to: u64) {
-        self.net.0.lock().cut.insert((node(from), node(to)));
+    pub(super) fn block(&self, from: u64, to: u64) {
+        self.net.0.lock().blocked.insert((node(from), node(to)));
     }
 
     /// Cuts a node off from all others, in both directions.
     pub(super) fn isolate(&self, number: u64) {
         for other in self.nodes.keys().filter(|other| **other != number) {
-            self.cut(number, *other);
-            self.cut(*other, number);
+            self.block(number, *other);
+            self.block(*other, number);
         }
     }
 
     pub(super) fn heal(&self) {
-        self.net.0.lock().cut.clear();
+        self.net.0.lock().blocked.clear();
     }
 
     /// The number of the node that leads and serves, confirmed by a majority.
     pub(super) async fn leader(&self) -> u64 {
-        let found = async {
+        let search = async {
             loop {
                 for (number, node) in &self.nodes {
-                    if node.group.state().now().serves() && node.group.confirm_read().await.is_ok()
+                    if node.group.state().current().is_serving()
+                        && node.group.confirm_read().await.is_ok()
                     {
                         return *number;
                     }
@@ -423,30 +427,30 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), found)
+        tokio::time::timeout(Duration::from_secs(30), search)
             .await
             .expect("a majority is up, so there is a leader")
     }
 
     /// Proposes a batch at the current leader until it is accepted.
-    pub(super) async fn accept(&self, number: u64) -> Outcome {
-        let accepted = async {
+    pub(super) async fn commit(&self, number: u64) -> Outcome {
+        let committed = async {
             loop {
                 let group = self.group(self.leader().await);
                 let proposed = group.propose(batch(number));
-                let limit = Duration::from_secs(2);
-                if let Ok(Ok(mut outcomes)) = tokio::time::timeout(limit, proposed).await {
+                let timeout = Duration::from_secs(2);
+                if let Ok(Ok(mut outcomes)) = tokio::time::timeout(timeout, proposed).await {
                     return outcomes.remove(0);
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), accepted)
+        tokio::time::timeout(Duration::from_secs(60), committed)
             .await
             .expect("a majority is up")
     }
 
     /// The numbers of the batches in a node's applied state.
-    pub(super) fn numbers(&self, number: u64) -> BTreeSet<u64> {
+    pub(super) fn applied_batches(&self, number: u64) -> BTreeSet<u64> {
         let view = self.group(number).view();
         let range = roost_state::storage::keys::entries_of_user(view.home(), "counter");
         let rows: Vec<_> = view
@@ -462,11 +466,11 @@ impl Cluster {
     }
 
     /// Waits until a node has applied what the leader has.
-    pub(super) async fn catches_up(&self, number: u64) {
+    pub(super) async fn wait_for_catch_up(&self, number: u64) {
         let leader = self.leader().await;
-        let wanted = self.group(leader).state().now().last_applied;
+        let target = self.group(leader).state().current().last_applied;
         let mut state = self.group(number).state();
-        let caught_up = state.wait_for(|state| state.last_applied >= wanted);
+        let caught_up = state.wait_for(|state| state.last_applied >= target);
         tokio::time::timeout(Duration::from_secs(60), caught_up)
             .await
             .expect("the leader replicates")
@@ -476,18 +480,21 @@ impl Cluster {
 
     /// Purges as much of a node's log as possible.
     pub(super) async fn purge(&self, number: u64) -> Option<u64> {
-        let keep = Keep {
-            age: Duration::ZERO,
-            bytes: 0,
+        let retention = LogRetention {
+            age_max: Duration::ZERO,
+            bytes_max: 0,
         };
-        self.group(number).collect(keep).await.unwrap()
+        self.group(number)
+            .enforce_retention(retention)
+            .await
+            .unwrap()
     }
 
     pub(super) fn term(&self, number: u64) -> u64 {
-        self.group(number).state().now().term
+        self.group(number).state().current().term
     }
 
     pub(super) fn role(&self, number: u64) -> Role {
-        self.group(number).state().now().role
+        self.group(number).state().current().role
     }
 }

@@ -12,14 +12,14 @@ use crate::testing::{count_instructions, messages};
 const COMMANDS: usize = 256;
 
 #[test]
-fn an_append_is_encoded() {
+fn encode_append() {
     let commands = commands();
     let append = count_instructions(|| encode(commands));
     assert_eq!(decode(append).commands.len(), COMMANDS);
 }
 
 #[test]
-fn an_append_is_decoded() {
+fn decode_append() {
     let append = encode(commands());
     let batch = count_instructions(|| decode(append));
     assert_eq!(batch.commands.len(), COMMANDS);

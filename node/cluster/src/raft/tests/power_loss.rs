@@ -13,13 +13,13 @@ use super::cluster::Cluster;
 
 /// All replicas lose power after the last batch is accepted. No accepted batch is lost.
 #[tokio::test(start_paused = true)]
-async fn everything_accepted_survives_a_power_loss_of_all() {
+async fn accepted_batches_survive_cluster_wide_power_loss() {
     for seed in 0..10 {
         let mut cluster = Cluster::start(seed).await;
         let mut accepted = BTreeSet::new();
         for round in 0..3 {
             for number in 1..=5 {
-                cluster.accept(round * 5 + number).await;
+                cluster.commit(round * 5 + number).await;
                 accepted.insert(round * 5 + number);
             }
             for number in 1..=3 {
@@ -32,7 +32,7 @@ async fn everything_accepted_survives_a_power_loss_of_all() {
             }
         }
         let leader = cluster.leader().await;
-        assert_eq!(cluster.numbers(leader), accepted, "seed {seed}");
+        assert_eq!(cluster.applied_batches(leader), accepted, "seed {seed}");
     }
 }
 
@@ -44,13 +44,13 @@ async fn rolling_crashes_lose_nothing() {
         let mut next = 1;
         for round in 0..6 {
             let victim = (seed + round) % 3 + 1;
-            cluster.accept(next).await;
+            cluster.commit(next).await;
             cluster
                 .crash(victim, usize::try_from(round % 2).unwrap())
                 .await;
             for _ in 0..4 {
                 next += 1;
-                cluster.accept(next).await;
+                cluster.commit(next).await;
             }
             if round % 2 == 0 {
                 for number in (1..=3).filter(|number| *number != victim) {
@@ -62,9 +62,9 @@ async fn rolling_crashes_lose_nothing() {
         }
         let accepted: BTreeSet<u64> = (1..next).collect();
         for number in 1..=3 {
-            cluster.catches_up(number).await;
+            cluster.wait_for_catch_up(number).await;
             assert_eq!(
-                cluster.numbers(number),
+                cluster.applied_batches(number),
                 accepted,
                 "seed {seed} node {number}"
             );
@@ -75,45 +75,45 @@ async fn rolling_crashes_lose_nothing() {
 /// A replica loses power at any moment while it receives and installs a snapshot. It opens again with the complete old state or
 /// the complete new one, and catches up.
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_is_installed_whole_or_not_at_all() {
+async fn snapshot_install_is_atomic() {
     let mut cluster = Cluster::start(12).await;
     let leader = cluster.leader().await;
-    let away = leader % 3 + 1;
-    cluster.crash(away, 0).await;
+    let victim = leader % 3 + 1;
+    cluster.crash(victim, 0).await;
     let mut last = 0;
     let mut generations = BTreeSet::new();
-    for moment_ms in (0..160).step_by(8) {
+    for crash_after_ms in (0..160).step_by(8) {
         for _ in 0..60 {
             last += 1;
-            cluster.accept(last).await;
+            cluster.commit(last).await;
         }
-        for number in (1..=3).filter(|number| *number != away) {
-            cluster.catches_up(number).await;
+        for number in (1..=3).filter(|number| *number != victim) {
+            cluster.wait_for_catch_up(number).await;
             cluster.purge(number).await;
         }
-        cluster.open(away).await;
-        tokio::time::sleep(Duration::from_millis(moment_ms)).await;
-        generations.insert(cluster.group(away).state().now().generation);
-        let keep = usize::try_from(moment_ms / 8 % 5).unwrap();
-        cluster.crash(away, keep).await;
+        cluster.open(victim).await;
+        tokio::time::sleep(Duration::from_millis(crash_after_ms)).await;
+        generations.insert(cluster.group(victim).state().current().generation);
+        let keep = usize::try_from(crash_after_ms / 8 % 5).unwrap();
+        cluster.crash(victim, keep).await;
     }
     assert!(
         generations.len() > 2,
         "some installs were in time: {generations:?}"
     );
-    cluster.open(away).await;
-    cluster.catches_up(away).await;
-    assert_eq!(cluster.numbers(away), (1..=last).collect());
+    cluster.open(victim).await;
+    cluster.wait_for_catch_up(victim).await;
+    assert_eq!(cluster.applied_batches(victim), (1..=last).collect());
 }
 
 /// Checks the tests above: if a sync only claims to have synced, accepted batches are lost.
 #[tokio::test(start_paused = true)]
-async fn a_lying_disk_is_noticed() {
+async fn detects_disk_that_ignores_syncs() {
     let mut cluster = Cluster::start(1).await;
     for number in 1..=3 {
-        cluster.disk(number).lie_about_syncs(true);
+        cluster.disk(number).skip_syncs(true);
     }
-    cluster.accept(1).await;
+    cluster.commit(1).await;
     for number in 1..=3 {
         cluster.crash(number, 0).await;
     }
@@ -121,17 +121,17 @@ async fn a_lying_disk_is_noticed() {
         cluster.open(number).await;
     }
     let leader = cluster.leader().await;
-    assert!(cluster.numbers(leader).is_empty());
+    assert!(cluster.applied_batches(leader).is_empty());
 }
 
 /// A crash at the moment when an append or a vote is answered loses no log entry and no vote: after a power loss the log column
 /// on the disk would be the same as the visible one.
 #[tokio::test(start_paused = true)]
-async fn votes_and_entries_are_synced_before_the_answer_leaves() {
+async fn votes_and_entries_are_synced_before_response() {
     let mut cluster = Cluster::start(11).await;
     let checked = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
     let counts = checked.clone();
-    cluster.at_answer(Arc::new(move |number, disk, request| {
+    cluster.set_response_hook(Arc::new(move |number, disk, request| {
         let Some(request::Request::Raft(raft)) = &request.request else {
             return;
         };
@@ -154,11 +154,11 @@ async fn votes_and_entries_are_synced_before_the_answer_leaves() {
         counts[kind].fetch_add(1, Ordering::Relaxed);
     }));
     for number in 1..=10 {
-        cluster.accept(number).await;
+        cluster.commit(number).await;
     }
     let leader = cluster.leader().await;
     cluster.crash(leader, 0).await;
-    cluster.accept(11).await;
+    cluster.commit(11).await;
     assert!(checked[0].load(Ordering::Relaxed) > 10);
     assert!(checked[1].load(Ordering::Relaxed) > 0);
 }

@@ -9,7 +9,7 @@ use roost_state::storage::memory::MemoryStore;
 use tempfile::TempDir;
 
 use super::super::adapter::StateMachine;
-use super::super::apply::{Applier, States};
+use super::super::apply::{Applier, StateGenerations};
 use super::super::log::LogStore;
 use super::super::types::{StorageError, TypeConfig};
 use super::cluster::Counter;
@@ -19,7 +19,7 @@ use crate::syncer::Syncer;
 const REPLICA: ReplicaId = ReplicaId(1);
 
 async fn open(store: Arc<dyn Store>, syncer: Arc<Syncer>) -> (LogStore, StateMachine) {
-    let states = Arc::new(States::open(store.clone(), ShardId(0), REPLICA).unwrap());
+    let states = Arc::new(StateGenerations::open(store.clone(), ShardId(0), REPLICA).unwrap());
     let log = LogStore::open(REPLICA, store, syncer, 1 << 20, None)
         .await
         .unwrap();
@@ -41,7 +41,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine> for InMemory {
 }
 
 #[test]
-fn the_suite_passes_in_memory() {
+fn suite_passes_in_memory() {
     Suite::test_all(InMemory).unwrap();
 }
 
@@ -60,6 +60,6 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
 }
 
 #[test]
-fn the_suite_passes_on_disk() {
+fn suite_passes_on_disk() {
     Suite::test_all(OnDisk).unwrap();
 }

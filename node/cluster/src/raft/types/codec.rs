@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use openraft::CommittedLeaderId;
 use roost_base::failpoints;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_base::types::NodeId;
 use roost_state::storage::keys::Key;
 use roost_state::storage::{Error, Read, value};
@@ -26,7 +26,7 @@ pub(crate) const FORMAT: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
 
 /// A value with an encoding in this format.
-pub(crate) trait Code: Sized {
+pub(crate) trait Codec: Sized {
     /// Appends the value.
     fn put(&self, out: &mut BytesMut);
     /// Reads the value from the front of `input`; `None` if the bytes do not match the layout.
@@ -34,14 +34,14 @@ pub(crate) trait Code: Sized {
 }
 
 /// Encodes a value for the store, after its format byte.
-pub(crate) fn encode(value: &impl Code) -> Bytes {
-    encode_with_room(value, 0).freeze()
+pub(crate) fn encode(value: &impl Codec) -> Bytes {
+    encode_with_capacity(value, 0).freeze()
 }
 
 /// Decodes the output of [`encode`].
-pub(crate) fn decode<T: Code>(what: &'static str, mut bytes: Bytes) -> Result<T, Error> {
+pub(crate) fn decode<T: Codec>(kind: &'static str, mut bytes: Bytes) -> Result<T, Error> {
     let corrupt = |detail: &str| Error::Corrupt {
-        what,
+        what: kind,
         detail: detail.to_owned(),
     };
     match u8::read(&mut bytes) {
@@ -49,7 +49,7 @@ pub(crate) fn decode<T: Code>(what: &'static str, mut bytes: Bytes) -> Result<T,
         Some(FORMAT) => {}
         Some(version) => {
             return Err(Error::UnknownFormat {
-                what,
+                what: kind,
                 version: version.into(),
                 known: FORMAT.into(),
             });
@@ -64,7 +64,7 @@ pub(crate) fn decode<T: Code>(what: &'static str, mut bytes: Bytes) -> Result<T,
 }
 
 /// Reads a value of this encoding from the store, or from a frozen view of it.
-pub(crate) fn read_sealed<T: Code>(
+pub(crate) fn read_row<T: Codec>(
     store: &(impl Read + ?Sized),
     key: &Key<'_>,
 ) -> Result<Option<T>, Error> {
@@ -72,36 +72,36 @@ pub(crate) fn read_sealed<T: Code>(
     let Some(value) = store.get(key.column(), &bytes)? else {
         return Ok(None);
     };
-    let payload = value::open(key.what(), &bytes, value)?;
-    decode(key.what(), payload).map(Some)
+    let payload = value::decode_raw(key.kind_name(), &bytes, value)?;
+    decode(key.kind_name(), payload).map(Some)
 }
 
 /// Encodes a value for the wire, between its format byte and its checksum.
-pub(crate) fn encode_message(value: &impl Code) -> Bytes {
-    let mut bytes = encode_with_room(value, CHECKSUM_BYTES);
+pub(crate) fn encode_message(value: &impl Codec) -> Bytes {
+    let mut bytes = encode_with_capacity(value, CHECKSUM_BYTES);
     let checksum = crc32c::crc32c(&bytes);
     bytes.put_u32(checksum);
     bytes.freeze()
 }
 
 /// Decodes the output of [`encode_message`].
-pub(crate) fn decode_message<T: Code>(what: &'static str, mut bytes: Bytes) -> Result<T, Error> {
-    let sound = bytes.len().checked_sub(CHECKSUM_BYTES).filter(|&end| {
+pub(crate) fn decode_message<T: Codec>(kind: &'static str, mut bytes: Bytes) -> Result<T, Error> {
+    let verified_end = bytes.len().checked_sub(CHECKSUM_BYTES).filter(|&end| {
         let stored = bytes.slice(end..).get_u32();
-        stored == crc32c::crc32c(&bytes[..end]) || failpoints::on(Break::SnapshotUnchecked)
+        stored == crc32c::crc32c(&bytes[..end]) || failpoints::on(Failpoint::SnapshotUnchecked)
     });
-    let Some(end) = sound else {
+    let Some(end) = verified_end else {
         return Err(Error::Corrupt {
-            what,
+            what: kind,
             detail: "its checksum does not match".to_owned(),
         });
     };
     bytes.truncate(end);
-    decode(what, bytes)
+    decode(kind, bytes)
 }
 
-fn encode_with_room(value: &impl Code, room: usize) -> BytesMut {
-    let mut out = BytesMut::with_capacity(64 + room);
+fn encode_with_capacity(value: &impl Codec, extra_bytes: usize) -> BytesMut {
+    let mut out = BytesMut::with_capacity(64 + extra_bytes);
     out.put_u8(FORMAT);
     value.put(&mut out);
     out
@@ -109,7 +109,7 @@ fn encode_with_room(value: &impl Code, room: usize) -> BytesMut {
 
 macro_rules! integers {
     ($($type:ident $put:ident $read:ident),*) => {$(
-        impl Code for $type {
+        impl Codec for $type {
             fn put(&self, out: &mut BytesMut) {
                 out.$put(*self);
             }
@@ -125,13 +125,13 @@ integers!(u8 put_u8 try_get_u8, u32 put_u32 try_get_u32, u64 put_u64 try_get_u64
 /// Encodes a struct as its fields, in this order.
 macro_rules! fields {
     ($type:ident: $($field:ident),*) => {
-        impl $crate::raft::types::codec::Code for $type {
+        impl $crate::raft::types::codec::Codec for $type {
             fn put(&self, out: &mut ::bytes::BytesMut) {
                 $(self.$field.put(out);)*
             }
             fn read(input: &mut ::bytes::Bytes) -> Option<Self> {
                 // The fields of a struct expression are evaluated in the order in which they are written.
-                Some(Self { $($field: $crate::raft::types::codec::Code::read(input)?),* })
+                Some(Self { $($field: $crate::raft::types::codec::Codec::read(input)?),* })
             }
         }
     };
@@ -142,7 +142,7 @@ fields!(Progress: applied, membership);
 fields!(VoteRequest: vote, last_log_id);
 fields!(VoteResponse: vote, vote_granted, last_log_id);
 
-impl Code for bool {
+impl Codec for bool {
     fn put(&self, out: &mut BytesMut) {
         out.put_u8(u8::from(*self));
     }
@@ -155,7 +155,7 @@ impl Code for bool {
     }
 }
 
-impl Code for Bytes {
+impl Codec for Bytes {
     fn put(&self, out: &mut BytesMut) {
         let length = u32::try_from(self.len()).expect("a value is bounded far below 4 GiB");
         out.put_u32(length);
@@ -168,7 +168,7 @@ impl Code for Bytes {
     }
 }
 
-impl<T: Code> Code for Option<T> {
+impl<T: Codec> Codec for Option<T> {
     fn put(&self, out: &mut BytesMut) {
         self.is_some().put(out);
         if let Some(value) = self {
@@ -184,7 +184,7 @@ impl<T: Code> Code for Option<T> {
     }
 }
 
-impl<A: Code, B: Code> Code for (A, B) {
+impl<A: Codec, B: Codec> Codec for (A, B) {
     fn put(&self, out: &mut BytesMut) {
         self.0.put(out);
         self.1.put(out);
@@ -194,7 +194,7 @@ impl<A: Code, B: Code> Code for (A, B) {
     }
 }
 
-impl<T: Code> Code for Vec<T> {
+impl<T: Codec> Codec for Vec<T> {
     fn put(&self, out: &mut BytesMut) {
         put_all(self.iter(), out);
     }
@@ -204,14 +204,14 @@ impl<T: Code> Code for Vec<T> {
     }
 }
 
-fn put_all<'a, T: Code + 'a>(values: impl ExactSizeIterator<Item = &'a T>, out: &mut BytesMut) {
+fn put_all<'a, T: Codec + 'a>(values: impl ExactSizeIterator<Item = &'a T>, out: &mut BytesMut) {
     u32::try_from(values.len())
         .expect("lists have far fewer than 2^32 items")
         .put(out);
     values.for_each(|value| value.put(out));
 }
 
-impl Code for NodeId {
+impl Codec for NodeId {
     fn put(&self, out: &mut BytesMut) {
         out.put_slice(self.as_bytes());
     }
@@ -222,7 +222,7 @@ impl Code for NodeId {
     }
 }
 
-impl Code for LogId {
+impl Codec for LogId {
     fn put(&self, out: &mut BytesMut) {
         self.leader_id.term.put(out);
         self.leader_id.node_id.put(out);
@@ -234,7 +234,7 @@ impl Code for LogId {
     }
 }
 
-impl Code for Vote {
+impl Codec for Vote {
     fn put(&self, out: &mut BytesMut) {
         self.leader_id.term.put(out);
         self.leader_id.node_id.put(out);
@@ -247,7 +247,7 @@ impl Code for Vote {
     }
 }
 
-impl Code for Membership {
+impl Codec for Membership {
     fn put(&self, out: &mut BytesMut) {
         let voters: Vec<Vec<u64>> = self
             .get_joint_config()
@@ -271,7 +271,7 @@ impl Code for Membership {
     }
 }
 
-impl Code for StoredMembership {
+impl Codec for StoredMembership {
     fn put(&self, out: &mut BytesMut) {
         self.log_id().put(out);
         self.membership().put(out);
@@ -281,7 +281,7 @@ impl Code for StoredMembership {
     }
 }
 
-impl Code for Entry {
+impl Codec for Entry {
     fn put(&self, out: &mut BytesMut) {
         self.log_id.put(out);
         match &self.payload {
@@ -309,7 +309,7 @@ impl Code for Entry {
     }
 }
 
-impl Code for AppendRequest {
+impl Codec for AppendRequest {
     fn put(&self, out: &mut BytesMut) {
         self.vote.put(out);
         self.prev_log_id.put(out);
@@ -327,7 +327,7 @@ impl Code for AppendRequest {
     }
 }
 
-impl Code for AppendResponse {
+impl Codec for AppendResponse {
     fn put(&self, out: &mut BytesMut) {
         match self {
             Self::Success => out.put_u8(0),
@@ -355,8 +355,8 @@ impl Code for AppendResponse {
 
 /// The size of an entry where bytes are limited: its command and a small constant for the rest.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
-    const AROUND: usize = 64;
-    AROUND
+    const OVERHEAD_BYTES: usize = 64;
+    OVERHEAD_BYTES
         + match &entry.payload {
             Payload::Normal(BatchBytes(bytes)) => bytes.len(),
             Payload::Blank => 0,

@@ -74,61 +74,61 @@ fn append_responses() -> impl Strategy<Value = AppendResponse> {
     ]
 }
 
-fn stored<T: Code>(value: &T) -> T {
+fn disk_round_trip<T: Codec>(value: &T) -> T {
     decode("value", encode(value)).unwrap()
 }
 
-fn sent<T: Code>(value: &T) -> T {
+fn wire_round_trip<T: Codec>(value: &T) -> T {
     decode_message("message", encode_message(value)).unwrap()
 }
 
 proptest! {
     #[test]
-    fn votes_come_back(vote in votes()) {
-        prop_assert_eq!(stored(&vote), vote);
+    fn votes_round_trip(vote in votes()) {
+        prop_assert_eq!(disk_round_trip(&vote), vote);
     }
 
     #[test]
-    fn entries_come_back(entry in entries()) {
-        prop_assert_eq!(stored(&entry), entry);
+    fn entries_round_trip(entry in entries()) {
+        prop_assert_eq!(disk_round_trip(&entry), entry);
     }
 
     #[test]
-    fn progress_comes_back(
+    fn progress_round_trips(
         applied in prop::option::of(log_ids()),
         at in prop::option::of(log_ids()),
         membership in memberships(),
     ) {
         let progress = Progress { applied, membership: StoredMembership::new(at, membership) };
-        prop_assert_eq!(stored(&progress), progress);
+        prop_assert_eq!(disk_round_trip(&progress), progress);
     }
 
     #[test]
-    fn appends_come_back(append in appends()) {
-        let back = sent(&append);
-        prop_assert_eq!(back.vote, append.vote);
-        prop_assert_eq!(back.prev_log_id, append.prev_log_id);
-        prop_assert_eq!(back.leader_commit, append.leader_commit);
-        prop_assert_eq!(back.entries, append.entries);
+    fn appends_round_trip(append in appends()) {
+        let decoded = wire_round_trip(&append);
+        prop_assert_eq!(decoded.vote, append.vote);
+        prop_assert_eq!(decoded.prev_log_id, append.prev_log_id);
+        prop_assert_eq!(decoded.leader_commit, append.leader_commit);
+        prop_assert_eq!(decoded.entries, append.entries);
     }
 
     #[test]
-    fn answers_come_back(
+    fn responses_and_vote_requests_round_trip(
         response in append_responses(),
         vote in votes(),
         last_log_id in prop::option::of(log_ids()),
         vote_granted: bool,
     ) {
-        prop_assert_eq!(sent(&response), response);
+        prop_assert_eq!(wire_round_trip(&response), response);
         let request = VoteRequest { vote, last_log_id };
-        prop_assert_eq!(sent(&request), request);
+        prop_assert_eq!(wire_round_trip(&request), request);
         let response = VoteResponse { vote, vote_granted, last_log_id };
-        prop_assert_eq!(sent(&response), response);
+        prop_assert_eq!(wire_round_trip(&response), response);
     }
 
     /// A bit that was flipped on the way is detected before anything is written.
     #[test]
-    fn a_flipped_bit_is_rejected(append in appends(), bit: prop::sample::Index) {
+    fn rejects_flipped_bit(append in appends(), bit: prop::sample::Index) {
         let mut bytes = encode_message(&append).to_vec();
         let bit = bit.index(bytes.len() * 8);
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -141,7 +141,7 @@ proptest! {
 
     /// Decoding any bytes returns a value or an error.
     #[test]
-    fn nothing_panics(bytes in vec(any::<u8>(), 0..200)) {
+    fn decoding_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let mut formatted = vec![FORMAT];
         formatted.extend_from_slice(&bytes);
         let formatted = Bytes::from(formatted);
@@ -152,17 +152,17 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_entry_is_rejected(entry in entries(), end: prop::sample::Index) {
+    fn rejects_truncated_entry(entry in entries(), end: prop::sample::Index) {
         let bytes = encode(&entry);
-        let cut = bytes.slice(..end.index(bytes.len()));
-        let rejected = matches!(decode::<Entry>("entry", cut), Err(Error::Corrupt { .. }));
+        let truncated = bytes.slice(..end.index(bytes.len()));
+        let rejected = matches!(decode::<Entry>("entry", truncated), Err(Error::Corrupt { .. }));
         prop_assert!(rejected);
     }
 }
 
 /// Golden bytes: the format on disk must not change by accident.
 #[test]
-fn the_layout_stands() {
+fn layout_matches_golden_bytes() {
     let mut vote = Vote::new(0x0102, 3);
     vote.committed = true;
     let mut expected = vec![FORMAT];
@@ -182,7 +182,7 @@ fn the_layout_stands() {
 }
 
 #[test]
-fn a_newer_format_is_told_apart_from_damage() {
+fn distinguishes_newer_format_from_corruption() {
     let mut bytes = encode(&Vote::new(1, 2)).to_vec();
     bytes[0] = FORMAT + 1;
     assert!(matches!(
@@ -196,7 +196,7 @@ fn a_newer_format_is_told_apart_from_damage() {
 }
 
 #[test]
-fn a_voter_without_a_node_is_rejected() {
+fn rejects_voter_without_node() {
     let mut out = BytesMut::new();
     vec![vec![1_u64]].put(&mut out);
     Vec::<(u64, NodeId)>::new().put(&mut out);

@@ -15,7 +15,7 @@ use roost_state::storage::Read;
 use roost_state::storage::keys::Home;
 
 pub use self::runtime::seed;
-pub(super) use self::runtime::{limit_next_call, random_below, random_id};
+pub(super) use self::runtime::{override_next_timeout, random_below, random_id};
 
 /// The set of types that openraft is instantiated with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -51,7 +51,7 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(NEXT_LIMIT.take().unwrap_or(duration), future)
+        TokioRuntime::timeout(NEXT_TIMEOUT.take().unwrap_or(duration), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(
@@ -76,15 +76,15 @@ impl AsyncRuntime for Runtime {
 
 thread_local! {
     /// Time-out for the next call that openraft waits for, in place of its own.
-    static NEXT_LIMIT: Cell<Option<Duration>> = const { Cell::new(None) };
+    static NEXT_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
     static RNG: RefCell<SmallRng> = RefCell::new(SmallRng::from_os_rng());
 }
 
 /// Corrects the time-out of the call that openraft is making. openraft 0.9 has one limit for a vote, and it must be shorter than
 /// its lease, but a vote waits for a disk. openraft makes the call and starts to wait for it in one
 /// expression, so no other call on this thread can take this value.
-pub(crate) fn limit_next_call(limit: Duration) {
-    NEXT_LIMIT.set(Some(limit));
+pub(crate) fn override_next_timeout(timeout: Duration) {
+    NEXT_TIMEOUT.set(Some(timeout));
 }
 
 /// Makes this thread's election time-outs and delays repeatable. For tests that run a whole cluster in one thread.

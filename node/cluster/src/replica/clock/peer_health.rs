@@ -9,20 +9,20 @@ use roost_base::failure_detector::REPORT_AGE_MAX;
 use roost_base::types::NodeId;
 use tokio::time::Instant;
 
-use super::{FOLLOW_MS, millis};
+use super::{UNCONFIRMED_STEP_MS, millis};
 
 /// What this node knows about the clocks and disks of the other nodes. Each node has one `Vitals`, filled by its
 /// controller.
 #[derive(Debug, Default)]
-pub struct Vitals {
-    others: Mutex<BTreeMap<NodeId, Report>>,
+pub struct PeerHealth {
+    reports: Mutex<BTreeMap<NodeId, Report>>,
     /// When this node first asked each other one.
-    asked: Mutex<BTreeMap<NodeId, Instant>>,
+    first_probed: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Report {
-    reading: Reading,
+    reading: HealthReading,
     at: Instant,
     /// This node's wall clock at the time of the reading.
     own_wall_ms: u64,
@@ -30,7 +30,7 @@ struct Report {
 
 /// What another node has reported about itself.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Reading {
+pub struct HealthReading {
     /// The other node's wall clock at the time of the reading, milliseconds since the Unix epoch. Not its offset from
     /// this node's clock: an old offset would still confirm this node's clock after that has jumped.
     pub wall_ms: u64,
@@ -39,41 +39,46 @@ pub struct Reading {
     /// The node is stopping.
     pub leaving: bool,
     /// How long a sync of the node's disk usually takes; zero if that is not known.
-    pub sync: Duration,
+    pub sync_latency: Duration,
     /// The node's disk is far slower than those of the others.
     pub disk_slow: bool,
     /// The node's sessions. `None` while it should get no clients.
     pub sessions: Option<u64>,
 }
 
-impl Vitals {
+impl PeerHealth {
     /// Call this before a node is asked for a reading. Its silence begins with the first question.
-    pub fn asks(&self, node: NodeId) {
-        let mut asked = self.asked.lock();
-        asked.entry(node).or_insert_with(Instant::now);
+    pub fn record_probe(&self, node: NodeId) {
+        let mut first_probed = self.first_probed.lock();
+        first_probed.entry(node).or_insert_with(Instant::now);
     }
 
     /// Notes another node's reading, while this node's wall clock shows `own_wall_ms`.
-    pub fn note(&self, node: NodeId, reading: Reading, own_wall_ms: u64) {
+    pub fn record(&self, node: NodeId, reading: HealthReading, own_wall_ms: u64) {
         let report = Report {
             reading,
             at: Instant::now(),
             own_wall_ms,
         };
-        self.others.lock().insert(node, report);
+        self.reports.lock().insert(node, report);
     }
 
     /// Whether the clocks of a majority of `nodes` are within `within_ms` of `wall_ms`, which this node's clock shows
     /// now. This node counts as one of `nodes`. Readings from before a jump of this node's clock do not count: the other
     /// clock may have been as wrong then as this node's clock is now. Each node is asked again within 1 s.
     #[must_use]
-    pub fn clock_confirmed(&self, nodes: &BTreeSet<NodeId>, wall_ms: u64, within_ms: u64) -> bool {
-        let near = self
-            .fresh(nodes)
-            .filter(|report| report.own_wall_ms.abs_diff(wall_ms) <= FOLLOW_MS)
-            .filter(|report| report.reading.wall_ms.abs_diff(wall_ms) <= within_ms)
+    pub fn is_clock_confirmed(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        wall_ms: u64,
+        tolerance_ms: u64,
+    ) -> bool {
+        let agreeing = self
+            .fresh_reports(nodes)
+            .filter(|report| report.own_wall_ms.abs_diff(wall_ms) <= UNCONFIRMED_STEP_MS)
+            .filter(|report| report.reading.wall_ms.abs_diff(wall_ms) <= tolerance_ms)
             .count();
-        2 * (near + 1) > nodes.len()
+        2 * (agreeing + 1) > nodes.len()
     }
 
     /// This node's clock, which shows `wall_ms` now, minus the time that most clocks of `nodes` agree on, milliseconds.
@@ -84,85 +89,92 @@ impl Vitals {
         &self,
         nodes: &BTreeSet<NodeId>,
         wall_ms: u64,
-        within_ms: u64,
+        tolerance_ms: u64,
     ) -> Option<i64> {
-        let clocks = self.fresh(nodes).map(|report| report.reading.wall_ms);
+        let clocks = self
+            .fresh_reports(nodes)
+            .map(|report| report.reading.wall_ms);
         let mut clocks: Vec<u64> = clocks.collect();
         clocks.push(wall_ms);
         if 2 * clocks.len() <= nodes.len() {
             return None;
         }
         clocks.sort_unstable();
-        let most = clocks.len() / 2 + 1;
-        let spread = |clocks: &&[u64]| clocks[most - 1] - clocks[0];
-        let closest = clocks.windows(most).min_by_key(spread)?;
-        let agreed = closest[(most - 1) / 2];
-        (spread(&closest) <= within_ms)
+        let majority = clocks.len() / 2 + 1;
+        let spread = |clocks: &&[u64]| clocks[majority - 1] - clocks[0];
+        let closest = clocks.windows(majority).min_by_key(spread)?;
+        let agreed = closest[(majority - 1) / 2];
+        (spread(&closest) <= tolerance_ms)
             .then(|| wall_ms.cast_signed().wrapping_sub(agreed.cast_signed()))
     }
 
     /// Time since another node's last report. If there was none, time since this node first asked; zero if it never asked.
     #[must_use]
     pub fn silence(&self, node: NodeId) -> Duration {
-        let reported = self.others.lock().get(&node).map(|report| report.at);
-        let since = reported.or_else(|| self.asked.lock().get(&node).copied());
+        let reported = self.reports.lock().get(&node).map(|report| report.at);
+        let since = reported.or_else(|| self.first_probed.lock().get(&node).copied());
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// The sessions of the other nodes that have reported lately that they take clients.
     #[must_use]
     pub fn sessions(&self) -> BTreeMap<NodeId, u64> {
-        let others = self.others.lock();
-        let fresh = others.iter().filter(|(_, report)| is_fresh(report.at));
+        let reports = self.reports.lock();
+        let fresh = reports.iter().filter(|(_, report)| is_fresh(report.at));
         let counts = fresh.filter_map(|(node, report)| Some((*node, report.reading.sessions?)));
         counts.collect()
     }
 
     /// Whether another node has reported lately that its disk is nearly full.
     #[must_use]
-    pub fn lacks_room(&self, node: NodeId) -> bool {
-        let others = self.others.lock();
-        let report = others.get(&node);
+    pub fn is_disk_low(&self, node: NodeId) -> bool {
+        let reports = self.reports.lock();
+        let report = reports.get(&node);
         report.is_some_and(|report| is_fresh(report.at) && report.reading.disk_low)
     }
 
     /// Whether a node has reported lately that its disk has room and is not slow, and that it is not stopping.
     #[must_use]
-    pub fn may_lead(&self, node: NodeId) -> bool {
-        let others = self.others.lock();
-        others.get(&node).is_some_and(|Report { reading, at, .. }| {
-            is_fresh(*at) && !(reading.disk_low || reading.disk_slow || reading.leaving)
-        })
+    pub fn can_lead(&self, node: NodeId) -> bool {
+        let reports = self.reports.lock();
+        reports
+            .get(&node)
+            .is_some_and(|Report { reading, at, .. }| {
+                is_fresh(*at) && !(reading.disk_low || reading.disk_slow || reading.leaving)
+            })
     }
 
     /// Whether this node's disk, whose syncs usually take so long, is far slower than those of the other nodes.
     #[must_use]
-    pub fn is_slow(&self, sync: Duration) -> bool {
-        let others = self.others.lock();
-        let fresh = others.values().filter(|report| is_fresh(report.at));
-        failure_detector::is_slow(sync, fresh.map(|report| report.reading.sync))
+    pub fn is_disk_slow(&self, sync_latency: Duration) -> bool {
+        let reports = self.reports.lock();
+        let fresh = reports.values().filter(|report| is_fresh(report.at));
+        failure_detector::is_slow(
+            sync_latency,
+            fresh.map(|report| report.reading.sync_latency),
+        )
     }
 
     /// Whether a node's clock was within `within_ms` of this node's clock at the last reading.
     #[must_use]
-    pub fn clock_within(&self, node: NodeId, within_ms: u64) -> bool {
-        let others = self.others.lock();
-        others
-            .get(&node)
-            .is_some_and(|report| report.reading.wall_ms.abs_diff(report.own_wall_ms) <= within_ms)
+    pub fn is_clock_in_sync(&self, node: NodeId, tolerance_ms: u64) -> bool {
+        let reports = self.reports.lock();
+        reports.get(&node).is_some_and(|report| {
+            report.reading.wall_ms.abs_diff(report.own_wall_ms) <= tolerance_ms
+        })
     }
 
     /// The recent readings of `nodes`. Their clocks are advanced by the time that has passed since each reading.
-    fn fresh(&self, nodes: &BTreeSet<NodeId>) -> impl Iterator<Item = Report> + use<> {
-        let others = self.others.lock();
-        let known = nodes.iter().filter_map(|node| others.get(node));
-        let fresh = known.filter(|report| is_fresh(report.at));
+    fn fresh_reports(&self, nodes: &BTreeSet<NodeId>) -> impl Iterator<Item = Report> + use<> {
+        let reports = self.reports.lock();
+        let existing = nodes.iter().filter_map(|node| reports.get(node));
+        let fresh = existing.filter(|report| is_fresh(report.at));
         let fresh: Vec<Report> = fresh
             .map(|report| {
-                let passed = millis(report.at.elapsed());
+                let elapsed_ms = millis(report.at.elapsed());
                 let mut report = *report;
-                report.reading.wall_ms = report.reading.wall_ms.saturating_add(passed);
-                report.own_wall_ms = report.own_wall_ms.saturating_add(passed);
+                report.reading.wall_ms = report.reading.wall_ms.saturating_add(elapsed_ms);
+                report.own_wall_ms = report.own_wall_ms.saturating_add(elapsed_ms);
                 report
             })
             .collect();
@@ -180,65 +192,72 @@ mod tests {
 
     /// Otherwise the other nodes would return leaderships to a node that is stopping but still answers them.
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_stops_or_has_a_full_disk_may_not_lead() {
-        let vitals = Vitals::default();
+    async fn stopping_or_disk_low_node_cannot_lead() {
+        let health = PeerHealth::default();
         let node = NodeId::from_random([1; 16]);
-        assert!(!vitals.may_lead(node), "nothing is known of it");
-        let well = Reading::default();
-        for (reading, may) in [
-            (well, true),
+        assert!(!health.can_lead(node), "nothing is known of it");
+        let healthy = HealthReading::default();
+        for (reading, expected) in [
+            (healthy, true),
             (
-                Reading {
+                HealthReading {
                     leaving: true,
-                    ..well
+                    ..healthy
                 },
                 false,
             ),
             (
-                Reading {
+                HealthReading {
                     disk_low: true,
-                    ..well
+                    ..healthy
                 },
                 false,
             ),
             (
-                Reading {
+                HealthReading {
                     disk_slow: true,
-                    ..well
+                    ..healthy
                 },
                 false,
             ),
-            (well, true),
+            (healthy, true),
         ] {
-            vitals.note(node, reading, 0);
-            assert_eq!(vitals.may_lead(node), may, "{reading:?}");
+            health.record(node, reading, 0);
+            assert_eq!(health.can_lead(node), expected, "{reading:?}");
         }
         assert!(
-            !vitals.clock_within(NodeId::from_random([2; 16]), 10),
+            !health.is_clock_in_sync(NodeId::from_random([2; 16]), 10),
             "not heard of"
         );
-        for (own_wall_ms, within) in [(0, true), (10, true), (11, false)] {
-            vitals.note(node, Reading { wall_ms: 0, ..well }, own_wall_ms);
-            assert_eq!(vitals.clock_within(node, 10), within, "{own_wall_ms}");
+        for (own_wall_ms, in_sync) in [(0, true), (10, true), (11, false)] {
+            health.record(
+                node,
+                HealthReading {
+                    wall_ms: 0,
+                    ..healthy
+                },
+                own_wall_ms,
+            );
+            assert_eq!(health.is_clock_in_sync(node, 10), in_sync, "{own_wall_ms}");
         }
         tokio::time::advance(REPORT_AGE_MAX).await;
-        assert!(!vitals.may_lead(node), "it has not been heard of lately");
+        assert!(!health.can_lead(node), "it has not been heard of lately");
     }
 
     /// A node that joined a moment ago once counted as silent since the start of the node that judged it.
     #[tokio::test(start_paused = true)]
-    async fn silence_begins_with_the_first_question() {
+    async fn silence_is_measured_from_first_probe() {
         const LONG: Duration = Duration::from_secs(3_600);
-        let vitals = Vitals::default();
+        let health = PeerHealth::default();
         tokio::time::advance(LONG).await;
-        assert_eq!(vitals.silence(node(1)), Duration::ZERO);
+        assert_eq!(health.silence(node(1)), Duration::ZERO);
         for _ in 0..2 {
-            vitals.asks(node(1));
+            health.record_probe(node(1));
             tokio::time::advance(LONG).await;
         }
-        assert_eq!(vitals.silence(node(1)), 2 * LONG);
-        vitals.note(node(1), Reading::default(), 0);
-        assert_eq!(vitals.silence(node(1)), Duration::ZERO);
+        assert_eq!(health.silence(node(1)), 2 * LONG);
+        health.record(node(1), HealthReading::default(), 0);
+        assert_eq!(health.silence(node(1)), Duration::ZERO);
     }
 
     fn node(number: u8) -> NodeId {
@@ -250,10 +269,10 @@ mod tests {
         numbers.map(node).collect()
     }
 
-    fn showing(wall_ms: u64) -> Reading {
-        Reading {
+    fn reading_at(wall_ms: u64) -> HealthReading {
+        HealthReading {
             wall_ms,
-            ..Reading::default()
+            ..HealthReading::default()
         }
     }
 
@@ -261,23 +280,23 @@ mod tests {
     /// would have expired. Method: paused time; the other clocks are noted once, this node's clock jumps between two
     /// checks.
     #[tokio::test(start_paused = true)]
-    async fn readings_from_before_a_jump_do_not_confirm_it() {
+    async fn readings_before_clock_jump_do_not_confirm_it() {
         const TEN_YEARS_MS: u64 = 315_360_000_000;
-        let (vitals, all) = (Vitals::default(), nodes(0..3));
+        let (health, all) = (PeerHealth::default(), nodes(0..3));
         let now = 1_000_000_000_000;
         for other in &nodes(1..3) {
-            vitals.note(*other, showing(now), now);
+            health.record(*other, reading_at(now), now);
         }
-        assert!(vitals.clock_confirmed(&all, now, 30_000));
-        assert!(!vitals.clock_confirmed(&all, now + TEN_YEARS_MS, 30_000));
+        assert!(health.is_clock_confirmed(&all, now, 30_000));
+        assert!(!health.is_clock_confirmed(&all, now + TEN_YEARS_MS, 30_000));
         assert_eq!(
-            vitals.clock_offset_ms(&all, now + TEN_YEARS_MS, 30_000),
+            health.clock_offset_ms(&all, now + TEN_YEARS_MS, 30_000),
             Some(TEN_YEARS_MS.cast_signed())
         );
-        assert!(!vitals.clock_confirmed(&all, now - TEN_YEARS_MS, 30_000));
+        assert!(!health.is_clock_confirmed(&all, now - TEN_YEARS_MS, 30_000));
         tokio::time::advance(Duration::from_secs(5)).await;
         assert_eq!(
-            vitals.clock_offset_ms(&all, now + 5_000, 30_000),
+            health.clock_offset_ms(&all, now + 5_000, 30_000),
             Some(0),
             "the others' clocks went on"
         );
@@ -287,41 +306,41 @@ mod tests {
     /// reading of the other clock confirmed the jump, and shard time was ten minutes ahead of all clocks. Found by the
     /// simulation.
     #[tokio::test(start_paused = true)]
-    async fn a_clock_that_was_as_wrong_as_ours_is_now_does_not_confirm_it() {
+    async fn old_reading_with_same_skew_does_not_confirm_jump() {
         const TEN_MINUTES_MS: u64 = 600_000;
-        let (vitals, all) = (Vitals::default(), nodes(0..3));
+        let (health, all) = (PeerHealth::default(), nodes(0..3));
         let (node, now) = (node(1), 1_000_000_000_000);
-        vitals.note(node, showing(now + TEN_MINUTES_MS), now);
-        assert!(!vitals.clock_confirmed(&all, now + TEN_MINUTES_MS, 30_000));
-        vitals.note(node, showing(now + TEN_MINUTES_MS), now + TEN_MINUTES_MS);
+        health.record(node, reading_at(now + TEN_MINUTES_MS), now);
+        assert!(!health.is_clock_confirmed(&all, now + TEN_MINUTES_MS, 30_000));
+        health.record(node, reading_at(now + TEN_MINUTES_MS), now + TEN_MINUTES_MS);
         assert!(
-            vitals.clock_confirmed(&all, now + TEN_MINUTES_MS, 30_000),
+            health.is_clock_confirmed(&all, now + TEN_MINUTES_MS, 30_000),
             "a reading from after the jump confirms it"
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_majority_is_counted_with_oneself() {
-        let (vitals, all) = (Vitals::default(), nodes(0..3));
+    async fn majority_includes_local_node() {
+        let (health, all) = (PeerHealth::default(), nodes(0..3));
         let now = 1_000_000;
-        assert!(vitals.clock_confirmed(&nodes(0..1), now, 30_000));
-        assert!(!vitals.clock_confirmed(&all, now, 30_000));
-        vitals.note(node(1), showing(now + 40_000), now);
-        vitals.note(node(2), showing(now + 41_000), now);
+        assert!(health.is_clock_confirmed(&nodes(0..1), now, 30_000));
+        assert!(!health.is_clock_confirmed(&all, now, 30_000));
+        health.record(node(1), reading_at(now + 40_000), now);
+        health.record(node(2), reading_at(now + 41_000), now);
         assert!(
-            !vitals.clock_confirmed(&all, now, 30_000),
+            !health.is_clock_confirmed(&all, now, 30_000),
             "both others disagree"
         );
         assert_eq!(
-            vitals.clock_offset_ms(&all, now, 30_000),
+            health.clock_offset_ms(&all, now, 30_000),
             Some(-40_000),
             "so this one is slow"
         );
-        vitals.note(node(2), showing(now - 20), now);
-        assert!(vitals.clock_confirmed(&all, now, 30_000));
+        health.record(node(2), reading_at(now - 20), now);
+        assert!(health.is_clock_confirmed(&all, now, 30_000));
         tokio::time::advance(REPORT_AGE_MAX).await;
         assert!(
-            !vitals.clock_confirmed(&all, now + 10_000, 30_000),
+            !health.is_clock_confirmed(&all, now + 10_000, 30_000),
             "old readings do not count"
         );
     }
@@ -330,34 +349,38 @@ mod tests {
     /// were asked for the time too. Method: five nodes; the three nodes of one shard are judged alone, once for and once
     /// against a clock.
     #[tokio::test(start_paused = true)]
-    async fn only_the_nodes_of_the_shard_are_asked() {
-        let (vitals, now) = (Vitals::default(), 1_000_000);
+    async fn only_shard_nodes_confirm_time() {
+        let (health, now) = (PeerHealth::default(), 1_000_000);
         let shard = nodes(0..3);
-        vitals.note(node(1), showing(now), now);
-        assert!(vitals.clock_confirmed(&shard, now, 30_000));
+        health.record(node(1), reading_at(now), now);
+        assert!(health.is_clock_confirmed(&shard, now, 30_000));
         assert!(
-            !vitals.clock_confirmed(&nodes(0..5), now, 30_000),
+            !health.is_clock_confirmed(&nodes(0..5), now, 30_000),
             "three are dead"
         );
-        vitals.note(node(1), showing(now + 40_000), now);
+        health.record(node(1), reading_at(now + 40_000), now);
         for other in &nodes(3..5) {
-            vitals.note(*other, showing(now), now);
+            health.record(*other, reading_at(now), now);
         }
-        assert!(!vitals.clock_confirmed(&shard, now, 30_000));
-        assert!(vitals.clock_confirmed(&nodes(0..5), now, 30_000));
+        assert!(!health.is_clock_confirmed(&shard, now, 30_000));
+        assert!(health.is_clock_confirmed(&nodes(0..5), now, 30_000));
     }
 
     /// With one of three nodes dead, the node with the right clock gave its leaderships to the node whose clock was ten
     /// years ahead: the later of two clocks counted as the median.
     #[tokio::test(start_paused = true)]
-    async fn of_two_clocks_that_differ_neither_is_called_wrong() {
-        let (vitals, all) = (Vitals::default(), nodes(0..3));
+    async fn offset_is_unknown_when_two_clocks_disagree() {
+        let (health, all) = (PeerHealth::default(), nodes(0..3));
         let now: u64 = 1_000_000;
         for ahead_ms in [-40_000, 40_000] {
-            vitals.note(node(1), showing(now.saturating_add_signed(ahead_ms)), now);
-            assert_eq!(vitals.clock_offset_ms(&all, now, 30_000), None);
+            health.record(
+                node(1),
+                reading_at(now.saturating_add_signed(ahead_ms)),
+                now,
+            );
+            assert_eq!(health.clock_offset_ms(&all, now, 30_000), None);
         }
-        vitals.note(node(2), showing(now + 40_010), now);
-        assert_eq!(vitals.clock_offset_ms(&all, now, 30_000), Some(-40_000));
+        health.record(node(2), reading_at(now + 40_010), now);
+        assert_eq!(health.clock_offset_ms(&all, now, 30_000), Some(-40_000));
     }
 }

@@ -8,7 +8,7 @@ use roost_proto::v1::{self, Code, Epoch};
 use roost_state::shard::read::Reader;
 use roost_state::storage;
 
-use super::Target;
+use super::DeliveryTarget;
 use crate::peer::{LinkId, LinkPushes};
 use crate::replica::clock::ShardClock;
 
@@ -41,7 +41,7 @@ struct QueueState {
     own: Vec<v1::Range>,
     /// The session has not reached the end of the queue yet. There it is told of `own` at once, so that its client can know that it has
     /// everything.
-    is_behind: bool,
+    is_catching_up: bool,
     credit_entries: i64,
     credit_bytes: i64,
 }
@@ -55,27 +55,31 @@ pub(super) struct Rank {
 }
 
 impl Rank {
-    fn of(request: &AttachRequest) -> Self {
+    fn from_request(request: &AttachRequest) -> Self {
         /// Two replicas may lead in the same term, one after the other. The replica with the lower id leads first.
-        fn order(epoch: Epoch) -> (u64, u64, u64) {
+        fn sort_key(epoch: Epoch) -> (u64, u64, u64) {
             (epoch.term, epoch.replica, epoch.counter)
         }
         let session = request.epoch.unwrap_or_default();
         Self {
-            client: order(request.client.unwrap_or(session)),
-            session: order(session),
+            client: sort_key(request.client.unwrap_or(session)),
+            session: sort_key(session),
         }
     }
 }
 
 impl Attachment {
     /// Creates the attachment that a session requests.
-    pub(super) fn new(request: &AttachRequest, receipts_after: u64, target: Target) -> Self {
+    pub(super) fn new(
+        request: &AttachRequest,
+        receipts_after: u64,
+        target: DeliveryTarget,
+    ) -> Self {
         let queue = request.cursor.map(|cursor| QueueState {
             incarnation: cursor.incarnation,
             next_seq: cursor.seq + 1,
             own: Vec::new(),
-            is_behind: true,
+            is_catching_up: true,
             credit_entries: i64::from(request.window_entries),
             credit_bytes: i64::try_from(request.window_bytes).unwrap_or(i64::MAX),
         });
@@ -83,7 +87,7 @@ impl Attachment {
             link: target.link,
             number: request.attachment,
             device: DeviceId(request.device),
-            rank: Rank::of(request),
+            rank: Rank::from_request(request),
             pushes: target.pushes,
             queue,
             receipts_after: request.receipts.then_some(receipts_after),
@@ -91,7 +95,7 @@ impl Attachment {
         }
     }
 
-    pub(super) fn is(&self, link: LinkId, number: u64) -> bool {
+    pub(super) fn has_id(&self, link: LinkId, number: u64) -> bool {
         self.link == link && self.number == number
     }
 
@@ -102,12 +106,12 @@ impl Attachment {
 
     /// Whether entries or receipts are pushed to this session. A session that only sends gets one push: the end of its
     /// attachment.
-    pub(super) fn is_pushed_to(&self) -> bool {
+    pub(super) fn receives_pushes(&self) -> bool {
         self.queue.is_some() || self.receipts_after.is_some()
     }
 
     /// Whether the two attachments exclude each other: a device has one attachment, besides any number of watches.
-    pub(super) fn excludes(&self, other: &Self) -> bool {
+    pub(super) fn conflicts_with(&self, other: &Self) -> bool {
         !self.is_watch() && !other.is_watch() && self.device == other.device
     }
 
@@ -120,7 +124,7 @@ impl Attachment {
     }
 
     /// Sends the last push. Without an error the session attaches again.
-    pub(super) fn end(&self, error: Option<v1::Error>, leader: Option<NodeId>) {
+    pub(super) fn close(&self, error: Option<v1::Error>, leader: Option<NodeId>) {
         let leader = leader.map(|node| node.to_string()).unwrap_or_default();
         self.push(push::Push::Ended(Ended { error, leader }));
     }
@@ -143,11 +147,11 @@ impl Attachment {
         let max_bytes = PAGE_BYTES.min(queue.credit_bytes.unsigned_abs());
         let mut page = reader.entries(user.as_str(), queue.next_seq, max_entries, max_bytes)?;
         let mut own = queue.own.clone();
-        page.take_own(self.device, &mut own);
-        let tells_own = queue.is_behind && !page.is_full && !own.is_empty();
-        if page.entries.is_empty() && page.skipped.is_empty() && !tells_own {
+        page.remove_own_copies(self.device, &mut own);
+        let should_report_own = queue.is_catching_up && !page.is_full && !own.is_empty();
+        if page.entries.is_empty() && page.skipped.is_empty() && !should_report_own {
             (queue.next_seq, queue.own) = (page.next_seq, own);
-            queue.is_behind &= page.is_full;
+            queue.is_catching_up &= page.is_full;
             return Ok(page.is_full);
         }
         if page.entries.is_empty() {
@@ -156,10 +160,10 @@ impl Attachment {
             }
             self.credit_notices -= 1;
         }
-        let entries = sent_now(page.entries, clock.now_ms());
+        let entries = prepare_entries(page.entries, clock.now_ms());
         let bytes: usize = entries.iter().map(body_bytes).sum();
         (queue.next_seq, queue.own) = (page.next_seq, Vec::new());
-        queue.is_behind &= page.is_full;
+        queue.is_catching_up &= page.is_full;
         queue.credit_entries -= entries.len() as i64;
         queue.credit_bytes -= bytes as i64;
         let mut skipped = [&own[..], &page.skipped].concat();
@@ -189,24 +193,24 @@ impl Attachment {
         }
         let page = reader.receipts(user.as_str(), after, max, PAGE_BYTES)?;
         let last = page.receipts.last().map(|receipt| receipt.revision);
-        let reached = last.unwrap_or(page.missed_up_to);
-        if reached <= after {
+        let revision_reached = last.unwrap_or(page.missed_up_to);
+        if revision_reached <= after {
             return Ok(false);
         }
-        self.receipts_after = Some(reached);
-        self.credit_notices -= notices(&page);
+        self.receipts_after = Some(revision_reached);
+        self.credit_notices -= notice_cost(&page);
         self.push(push::Push::Receipts(page));
         Ok(true)
     }
 
     /// Passes a signal on, if the session has room for it.
-    pub(super) fn push_signal(&mut self, signal: &EphemeralRequest) -> bool {
-        let has_room = !self.is_watch() && self.credit_notices > 0;
-        if has_room {
+    pub(super) fn push_ephemeral(&mut self, event: &EphemeralRequest) -> bool {
+        let has_credit = !self.is_watch() && self.credit_notices > 0;
+        if has_credit {
             self.credit_notices -= 1;
-            self.push(push::Push::Ephemeral(Box::new(signal.clone())));
+            self.push(push::Push::Ephemeral(Box::new(event.clone())));
         }
-        has_room
+        has_credit
     }
 
     fn push(&self, push: push::Push) {
@@ -219,7 +223,7 @@ impl Attachment {
 }
 
 /// The entries as a session gets them. Records how long they have waited.
-fn sent_now(entries: Vec<(u64, Entry)>, now_ms: u64) -> Vec<v1::Entry> {
+fn prepare_entries(entries: Vec<(u64, Entry)>, now_ms: u64) -> Vec<v1::Entry> {
     let latency = metrics::DELIVERY_LATENCY.handle();
     let entries = entries.into_iter().map(|(seq, entry)| {
         latency.record(now_ms.saturating_sub(entry.accepted_ms) as f64 / 1_000.0);
@@ -239,7 +243,7 @@ pub fn body_bytes(entry: &v1::Entry) -> usize {
 }
 
 /// The credit for notices that a push of receipts uses.
-fn notices(receipts: &v1::Receipts) -> i64 {
+fn notice_cost(receipts: &v1::Receipts) -> i64 {
     receipts.receipts.len().max(1) as i64
 }
 

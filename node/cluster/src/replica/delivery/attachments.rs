@@ -18,12 +18,12 @@ pub(super) struct Attachments {
     closed: bool,
     users: BTreeMap<UserId, Vec<Attachment>>,
     /// Which user an attachment number on a link belongs to.
-    numbers: BTreeMap<(LinkId, u64), UserId>,
+    user_by_number: BTreeMap<(LinkId, u64), UserId>,
     /// Users with something to push; a subset of `users`.
-    woken: BTreeSet<UserId>,
+    ready: BTreeSet<UserId>,
     watches: usize,
     /// Devices whose attachments have ended since the last [`Attachments::take_left`].
-    left: BTreeSet<(UserId, DeviceId)>,
+    detached: BTreeSet<(UserId, DeviceId)>,
 }
 
 impl Attachments {
@@ -34,7 +34,7 @@ impl Attachments {
     pub(super) fn add(
         &mut self,
         user: UserId,
-        attached: Attachment,
+        attachment: Attachment,
         max: usize,
     ) -> Result<(), v1::Error> {
         if self.closed {
@@ -44,58 +44,60 @@ impl Attachments {
                 true,
             ));
         }
-        let rivals = || {
+        let conflicts = || {
             let same_user = self.users.get(&user).into_iter().flatten();
-            same_user.filter(|other| attached.excludes(other))
+            same_user.filter(|other| attachment.conflicts_with(other))
         };
-        if rivals().any(|other| other.rank > attached.rank) {
-            return Err(displaced());
+        if conflicts().any(|other| other.rank > attachment.rank) {
+            return Err(displaced_error());
         }
-        if !self.has_room(&user, &attached, max) {
+        if !self.has_capacity(&user, &attachment, max) {
             return Err(rejection(
                 Code::Overloaded,
                 "too many sessions are attached at this shard, or too many of this user",
                 true,
             ));
         }
-        for other in self.take(&user, |other| attached.excludes(other)) {
+        for other in self.take(&user, |other| attachment.conflicts_with(other)) {
             // If the same session attaches again over another link, its old attachment ends without an error: the session
             // is not over.
-            let why = (other.rank != attached.rank).then(displaced);
-            other.end(why, None);
+            let error = (other.rank != attachment.rank).then(displaced_error);
+            other.close(error, None);
         }
-        self.numbers
-            .insert((attached.link, attached.number), user.clone());
-        self.watches += usize::from(attached.is_watch());
+        self.user_by_number
+            .insert((attachment.link, attachment.number), user.clone());
+        self.watches += usize::from(attachment.is_watch());
         // Most users have one device. A vector that grows by itself would start with room for four.
-        let of_user = self.users.entry(user.clone());
-        of_user
+        let user_attachments = self.users.entry(user.clone());
+        user_attachments
             .or_insert_with(|| Vec::with_capacity(1))
-            .push(attached);
-        self.woken.insert(user);
+            .push(attachment);
+        self.ready.insert(user);
         Ok(())
     }
 
     /// Whether there is room for one more attachment. The one attachment of a device that receives its queue only needs a
     /// free place. Watches are unlimited in number per device, so a user's watches may take at most as many places as
     /// they leave free.
-    fn has_room(&self, user: &UserId, attached: &Attachment, max: usize) -> bool {
-        let of_user = || self.users.get(user).into_iter().flatten();
-        let replaced = of_user().filter(|other| attached.excludes(other)).count();
-        let bound = limits::Bound {
+    fn has_capacity(&self, user: &UserId, attachment: &Attachment, max: usize) -> bool {
+        let user_attachments = || self.users.get(user).into_iter().flatten();
+        let replaced = user_attachments()
+            .filter(|other| attachment.conflicts_with(other))
+            .count();
+        let share = limits::FairShare {
             max: max as u64,
-            taken: (self.numbers.len() - replaced) as u64,
+            used: (self.user_by_number.len() - replaced) as u64,
         };
-        let held = if attached.is_watch() {
-            of_user().filter(|other| other.is_watch()).count()
+        let held = if attachment.is_watch() {
+            user_attachments().filter(|other| other.is_watch()).count()
         } else {
             0
         };
-        bound.has_room(1) && bound.allows(held as u64, 1)
+        share.has_capacity(1) && share.allows(held as u64, 1)
     }
 
     /// The attachments of a user.
-    pub(super) fn of(&mut self, user: &UserId) -> impl Iterator<Item = &mut Attachment> {
+    pub(super) fn for_user(&mut self, user: &UserId) -> impl Iterator<Item = &mut Attachment> {
         self.users.get_mut(user).into_iter().flatten()
     }
 
@@ -124,29 +126,30 @@ impl Attachments {
             .collect();
         if attached.is_empty() {
             self.users.remove(user);
-            self.woken.remove(user);
+            self.ready.remove(user);
         }
         for attached in &taken {
-            self.numbers.remove(&(attached.link, attached.number));
+            self.user_by_number
+                .remove(&(attached.link, attached.number));
             if attached.is_watch() {
                 self.watches -= 1
             } else {
-                self.left.insert((user.clone(), attached.device));
+                self.detached.insert((user.clone(), attached.device));
             }
         }
         taken
     }
 
     /// The devices whose attachments have ended. Some may be attached again.
-    pub(super) fn take_left(&mut self) -> BTreeSet<(UserId, DeviceId)> {
-        std::mem::take(&mut self.left)
+    pub(super) fn take_detached(&mut self) -> BTreeSet<(UserId, DeviceId)> {
+        std::mem::take(&mut self.detached)
     }
 
     /// Removes and returns all attachments.
     pub(super) fn take_all(&mut self) -> Vec<Attachment> {
-        self.numbers.clear();
-        self.woken.clear();
-        self.left.clear();
+        self.user_by_number.clear();
+        self.ready.clear();
+        self.detached.clear();
         self.watches = 0;
         std::mem::take(&mut self.users)
             .into_values()
@@ -155,14 +158,14 @@ impl Attachments {
     }
 
     pub(super) fn remove(&mut self, link: LinkId, number: u64) {
-        if let Some(user) = self.numbers.get(&(link, number)).cloned() {
-            self.take(&user, |attached| attached.is(link, number));
+        if let Some(user) = self.user_by_number.get(&(link, number)).cloned() {
+            self.take(&user, |attached| attached.has_id(link, number));
         }
     }
 
     pub(super) fn remove_link(&mut self, link: LinkId) {
-        let of_link = self.numbers.range((link, 0)..=(link, u64::MAX));
-        let users: BTreeSet<UserId> = of_link.map(|(_, user)| user.clone()).collect();
+        let link_entries = self.user_by_number.range((link, 0)..=(link, u64::MAX));
+        let users: BTreeSet<UserId> = link_entries.map(|(_, user)| user.clone()).collect();
         for user in users {
             self.take(&user, |attached| attached.link == link);
         }
@@ -170,26 +173,26 @@ impl Attachments {
 
     /// Adds credit to an attachment; false if the attachment does not exist (any more).
     pub(super) fn grant(&mut self, link: LinkId, grant: &Grant) -> bool {
-        let Some(user) = self.numbers.get(&(link, grant.attachment)).cloned() else {
+        let Some(user) = self.user_by_number.get(&(link, grant.attachment)).cloned() else {
             return false;
         };
-        for attached in self.of(&user) {
-            if attached.is(link, grant.attachment) {
+        for attached in self.for_user(&user) {
+            if attached.has_id(link, grant.attachment) {
                 attached.grant(grant);
             }
         }
-        self.woken.insert(user);
+        self.ready.insert(user);
         true
     }
 
     /// Marks a user for delivery; false if no session of the user receives pushes, or if the user is already marked.
     pub(super) fn wake(&mut self, user: &UserId) -> bool {
         let mut attached = self.users.get(user).into_iter().flatten();
-        attached.any(Attachment::is_pushed_to) && self.woken.insert(user.clone())
+        attached.any(Attachment::receives_pushes) && self.ready.insert(user.clone())
     }
 
-    pub(super) fn next_woken(&mut self) -> Option<UserId> {
-        self.woken.pop_first()
+    pub(super) fn next_ready(&mut self) -> Option<UserId> {
+        self.ready.pop_first()
     }
 
     /// Rejects all new attachments from now on.
@@ -199,11 +202,11 @@ impl Attachments {
 
     /// The number of device attachments and the number of watches.
     pub(super) fn counts(&self) -> (usize, usize) {
-        (self.numbers.len() - self.watches, self.watches)
+        (self.user_by_number.len() - self.watches, self.watches)
     }
 }
 
-fn displaced() -> v1::Error {
+fn displaced_error() -> v1::Error {
     rejection(
         Code::Displaced,
         "a newer session of this device is attached",

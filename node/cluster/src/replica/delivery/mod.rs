@@ -27,7 +27,7 @@ use crate::peer::{LinkId, LinkPushes};
 use crate::raft::RaftGroup;
 
 /// Why a device may have no session any more.
-pub(super) fn end_of_device(reason: Code) -> v1::Error {
+pub(super) fn device_rejection(reason: Code) -> v1::Error {
     let message = match reason {
         Code::RegisteredElsewhere => "the phone number was registered on another device",
         Code::Suspended => "the account is suspended",
@@ -37,7 +37,7 @@ pub(super) fn end_of_device(reason: Code) -> v1::Error {
 }
 
 /// Where an attachment's pushes go.
-pub struct Target {
+pub struct DeliveryTarget {
     /// The link that the attach request came over.
     pub link: LinkId,
     /// The channel for pushes on that link.
@@ -51,10 +51,10 @@ pub struct Delivery {
     clock: Arc<ShardClock>,
     attachments_max: usize,
     /// Damage that a read has found. The replica's supervisor checks it.
-    damage: Arc<Mutex<Option<String>>>,
+    corruption: Arc<Mutex<Option<String>>>,
     table: Mutex<Attachments>,
     epoch: Mutex<Epoch>,
-    woken: Notify,
+    work_available: Notify,
 }
 
 impl Delivery {
@@ -64,7 +64,7 @@ impl Delivery {
         group: Arc<RaftGroup>,
         clock: Arc<ShardClock>,
         attachments_max: usize,
-        damage: Arc<Mutex<Option<String>>>,
+        corruption: Arc<Mutex<Option<String>>>,
         stop: CancellationToken,
     ) -> Arc<Self> {
         let delivery = Arc::new(Self {
@@ -72,10 +72,10 @@ impl Delivery {
             group,
             clock,
             attachments_max,
-            damage,
+            corruption,
             table: Mutex::default(),
             epoch: Mutex::default(),
-            woken: Notify::new(),
+            work_available: Notify::new(),
         });
         let task = Arc::clone(&delivery);
         tokio::spawn(async move { stop.run_until_cancelled(task.run()).await });
@@ -84,12 +84,12 @@ impl Delivery {
 
     /// Draws the epoch of a new session. It is higher than all epochs drawn before, here or by an earlier leader. The
     /// caller must have confirmed by a quorum, after the session's request arrived, that `replica` leads in `term`.
-    pub fn draw_epoch(&self, term: u64, replica: ReplicaId) -> Epoch {
+    pub fn next_epoch(&self, term: u64, replica: ReplicaId) -> Epoch {
         /// Epochs per millisecond of shard time.
-        const FOR_EACH_MS: u64 = 1_024;
+        const EPOCHS_PER_MS: u64 = 1_024;
         // A restarted leader may continue its term. It has forgotten the epochs that it drew, but shard time never goes
         // back.
-        let counter = self.clock.now_ms().saturating_mul(FOR_EACH_MS);
+        let counter = self.clock.now_ms().saturating_mul(EPOCHS_PER_MS);
         let mut last = self.epoch.lock();
         *last = Epoch {
             term: last.term.max(term),
@@ -109,14 +109,14 @@ impl Delivery {
         user: UserId,
         request: &AttachRequest,
         receipts_after: u64,
-        target: Target,
+        target: DeliveryTarget,
     ) -> Result<(), v1::Error> {
-        let attached = Attachment::new(request, receipts_after, target);
+        let attachment = Attachment::new(request, receipts_after, target);
         let mut table = self.table.lock();
-        table.add(user, attached, self.attachments_max)?;
-        self.measure(&table);
+        table.add(user, attachment, self.attachments_max)?;
+        self.update_metrics(&table);
         drop(table);
-        self.woken.notify_one();
+        self.work_available.notify_one();
         Ok(())
     }
 
@@ -124,7 +124,7 @@ impl Delivery {
     pub fn grant(&self, link: LinkId, grant: &Grant) {
         let granted = self.table.lock().grant(link, grant);
         if granted {
-            self.woken.notify_one();
+            self.work_available.notify_one();
         }
     }
 
@@ -132,14 +132,14 @@ impl Delivery {
     pub fn detach(&self, link: LinkId, number: u64) {
         let mut table = self.table.lock();
         table.remove(link, number);
-        self.measure(&table);
+        self.update_metrics(&table);
     }
 
     /// Removes all attachments that came over a closed link.
-    pub fn link_closed(&self, link: LinkId) {
+    pub fn handle_link_closed(&self, link: LinkId) {
         let mut table = self.table.lock();
         table.remove_link(link);
-        self.measure(&table);
+        self.update_metrics(&table);
     }
 
     /// Wakes the delivery to these users: their queues or receipts have changed.
@@ -151,90 +151,96 @@ impl Delivery {
         }
         drop(table);
         if woken {
-            self.woken.notify_one();
+            self.work_available.notify_one();
         }
     }
 
     /// Ends the sessions of a device that was removed or replaced, or whose account is suspended.
-    pub fn end_device(&self, user: &UserId, device: DeviceId, reason: Code) {
+    pub fn disconnect_device(&self, user: &UserId, device: DeviceId, reason: Code) {
         let mut table = self.table.lock();
-        for attached in table.take(user, |attached| attached.device == device) {
-            attached.end(Some(end_of_device(reason)), None);
+        for attachment in table.take(user, |attachment| attachment.device == device) {
+            attachment.close(Some(device_rejection(reason)), None);
         }
-        self.measure(&table);
+        self.update_metrics(&table);
     }
 
     /// Ends the attachments of a user without an error. The sessions attach again, and learn whether the user has several
     /// devices.
-    pub fn attach_again(&self, user: &UserId) {
+    pub fn force_reattach(&self, user: &UserId) {
         let mut table = self.table.lock();
-        for attached in table.take(user, |_| true) {
-            attached.end(None, None);
+        for attachment in table.take(user, |_| true) {
+            attachment.close(None, None);
         }
-        self.measure(&table);
+        self.update_metrics(&table);
     }
 
     /// Whether a device has a session that receives its queue.
     pub fn is_attached(&self, user: &UserId, device: DeviceId) -> bool {
         let mut table = self.table.lock();
-        let mut attached = table.of(user);
-        attached.any(|attached| attached.device == device && !attached.is_watch())
+        let mut attachment = table.for_user(user);
+        attachment.any(|attachment| attachment.device == device && !attachment.is_watch())
     }
 
     /// The devices whose sessions have ended since the last call. Some may be attached again.
-    pub fn take_left(&self) -> BTreeSet<(UserId, DeviceId)> {
-        self.table.lock().take_left()
+    pub fn take_detached(&self) -> BTreeSet<(UserId, DeviceId)> {
+        self.table.lock().take_detached()
     }
 
     /// Passes a signal to the sessions that receive the user's queue, or only to the one of `device`. Sessions that are too slow do
     /// not get it. Returns how many get it.
-    pub fn signal(
+    pub fn push_ephemeral(
         &self,
         user: &UserId,
         device: Option<DeviceId>,
-        signal: &EphemeralRequest,
+        event: &EphemeralRequest,
     ) -> u32 {
         let mut table = self.table.lock();
-        let devices = table.of(user);
-        let devices = devices.filter(|attached| device.is_none_or(|id| attached.device == id));
+        let devices = table.for_user(user);
+        let devices = devices.filter(|attachment| device.is_none_or(|id| attachment.device == id));
         devices
-            .map(|attached| u32::from(attached.push_signal(signal)))
+            .map(|attachment| u32::from(attachment.push_ephemeral(event)))
             .sum()
     }
 
     /// A page of the attached devices, in order, of at most `users_max` users after `after`.
-    pub fn attached(&self, after: Option<&UserId>, users_max: usize) -> Vec<(UserId, DeviceId)> {
+    pub fn attached_devices(
+        &self,
+        after: Option<&UserId>,
+        users_max: usize,
+    ) -> Vec<(UserId, DeviceId)> {
         self.table.lock().page(after, users_max)
     }
 
     /// Ends all attachments, because leadership was lost. The sessions attach again, at `leader` if it is known.
-    pub fn end_all(&self, leader: Option<NodeId>) {
+    pub fn close_all(&self, leader: Option<NodeId>) {
         let mut table = self.table.lock();
-        for attached in table.take_all() {
-            attached.end(None, leader);
+        for attachment in table.take_all() {
+            attachment.close(None, leader);
         }
-        self.measure(&table);
+        self.update_metrics(&table);
     }
 
     /// Ends all attachments and rejects new ones, including those whose request is already on its way.
     pub fn close(&self) {
         self.table.lock().close();
-        self.end_all(None);
+        self.close_all(None);
     }
 
     async fn run(&self) {
         loop {
-            self.woken.notified().await;
+            self.work_available.notified().await;
             // One user at a time, so that the table is never locked for long.
-            let mut next = self.next_woken();
+            let mut next = self.next_ready();
             while let Some(user) = next {
-                if let Err(error) = self.pump(&user) {
+                if let Err(error) = self.push_pages(&user) {
                     // The sessions retry, and find the shard's next leader once this replica has stopped.
                     tracing::error!(shard = %self.shard, %error, "cannot read a queue for delivery");
-                    self.damage.lock().get_or_insert_with(|| error.to_string());
-                    self.end_all(None);
+                    self.corruption
+                        .lock()
+                        .get_or_insert_with(|| error.to_string());
+                    self.close_all(None);
                 }
-                next = self.next_woken();
+                next = self.next_ready();
                 if next.is_some() {
                     tokio::task::yield_now().await;
                 }
@@ -242,27 +248,27 @@ impl Delivery {
         }
     }
 
-    fn next_woken(&self) -> Option<UserId> {
-        self.table.lock().next_woken()
+    fn next_ready(&self) -> Option<UserId> {
+        self.table.lock().next_ready()
     }
 
     /// Pushes one page to each attachment of a user.
-    fn pump(&self, user: &UserId) -> Result<(), storage::Error> {
+    fn push_pages(&self, user: &UserId) -> Result<(), storage::Error> {
         let view = self.group.view();
         let reader = super::reader(&view);
         let mut table = self.table.lock();
-        let mut more = false;
-        for attached in table.of(user) {
-            more |= attached.push_entries(&reader, &self.clock, user)?;
-            more |= attached.push_receipts(&reader, user)?;
+        let mut has_more = false;
+        for attachment in table.for_user(user) {
+            has_more |= attachment.push_entries(&reader, &self.clock, user)?;
+            has_more |= attachment.push_receipts(&reader, user)?;
         }
-        if more {
+        if has_more {
             table.wake(user);
         }
         Ok(())
     }
 
-    fn measure(&self, table: &Attachments) {
+    fn update_metrics(&self, table: &Attachments) {
         let (attachments, watches) = table.counts();
         metrics::WATCHES.of(self.shard).set(watches as f64);
         metrics::ATTACHMENTS.of(self.shard).set(attachments as f64);

@@ -9,22 +9,22 @@ use roost_proto::v1::{Cursor, Envelope, Range, Receipt, Status};
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::testing::{NOON_MS, SHARD, add, leader, messages, noon, propose};
+use crate::testing::{NOON_MS, SHARD, add, leader, messages, noon_clock, propose};
 
 /// A shard with accounts for Alice and Bob. Bob has five messages.
 async fn delivery() -> (Arc<RaftGroup>, Arc<Delivery>) {
-    delivery_for(3).await
+    delivery_with_limit(3).await
 }
 
 /// As [`delivery`], with room for `attachments_max` attachments.
-async fn delivery_for(attachments_max: usize) -> (Arc<RaftGroup>, Arc<Delivery>) {
+async fn delivery_with_limit(attachments_max: usize) -> (Arc<RaftGroup>, Arc<Delivery>) {
     let group = leader().await;
     let commands = vec![add("alice"), add("bob"), messages("bob", 1..=5)];
     propose(&group, commands).await;
     let delivery = Delivery::start(
         SHARD,
         Arc::clone(&group),
-        noon(),
+        noon_clock(),
         attachments_max,
         Arc::default(),
         CancellationToken::new(),
@@ -37,9 +37,9 @@ fn user(name: &str) -> UserId {
 }
 
 /// A session's side of an attachment.
-struct Side(mpsc::UnboundedReceiver<Push>);
+struct TestSession(mpsc::UnboundedReceiver<Push>);
 
-impl Side {
+impl TestSession {
     async fn next(&mut self) -> push::Push {
         self.0.recv().await.unwrap().push.unwrap()
     }
@@ -67,7 +67,7 @@ impl Side {
             .is_err()
     }
 
-    async fn ended(&mut self) -> Option<Code> {
+    async fn close_reason(&mut self) -> Option<Code> {
         match self.next().await {
             push::Push::Ended(ended) => ended.error.map(|error| error.code()),
             other => panic!("not the end: {other:?}"),
@@ -81,7 +81,7 @@ fn attach(
     name: &str,
     link: u64,
     request: AttachRequest,
-) -> (Result<(), Code>, Side) {
+) -> (Result<(), Code>, TestSession) {
     attach_at(delivery, name, link, request, 0)
 }
 
@@ -92,20 +92,23 @@ fn attach_at(
     link: u64,
     request: AttachRequest,
     receipts_after: u64,
-) -> (Result<(), Code>, Side) {
-    let (pushes, side) = mpsc::unbounded_channel();
+) -> (Result<(), Code>, TestSession) {
+    let (pushes, receiver) = mpsc::unbounded_channel();
     let request = AttachRequest {
         attachment: 1,
         device: 1,
         receipts: true,
         ..request
     };
-    let target = Target {
+    let target = DeliveryTarget {
         link: LinkId(link),
         pushes,
     };
     let attached = delivery.attach(user(name), &request, receipts_after, target);
-    (attached.map_err(|error| error.code()), Side(side))
+    (
+        attached.map_err(|error| error.code()),
+        TestSession(receiver),
+    )
 }
 
 /// A queue from its beginning, with a window.
@@ -140,12 +143,12 @@ fn delivered(peer: &str, up_to_seq: u64) -> Receipt {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pushes_stop_at_the_window_and_go_on_with_a_grant() {
+async fn pushes_stop_at_window_and_resume_on_grant() {
     let (_group, delivery) = delivery().await;
-    let (attached, mut side) = attach(&delivery, "bob", 7, queue(2, 1_000));
+    let (attached, mut receiver) = attach(&delivery, "bob", 7, queue(2, 1_000));
     attached.unwrap();
-    assert_eq!(side.seqs().await, [1, 2]);
-    assert!(side.is_silent().await);
+    assert_eq!(receiver.seqs().await, [1, 2]);
+    assert!(receiver.is_silent().await);
     let grant = |entries, bytes| Grant {
         attachment: 1,
         entries,
@@ -153,30 +156,33 @@ async fn pushes_stop_at_the_window_and_go_on_with_a_grant() {
         ..Grant::default()
     };
     delivery.grant(LinkId(8), &grant(9, 9));
-    assert!(side.is_silent().await, "the grant is for another link");
+    assert!(receiver.is_silent().await, "the grant is for another link");
     delivery.grant(LinkId(7), &grant(1, 10));
-    assert_eq!(side.seqs().await, [3]);
-    assert!(side.is_silent().await);
+    assert_eq!(receiver.seqs().await, [3]);
+    assert!(receiver.is_silent().await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_count_in_the_window_and_one_entry_always_goes() {
+async fn byte_window_always_admits_one_entry() {
     let (_group, delivery) = delivery().await;
-    let (_, mut side) = attach(&delivery, "bob", 7, queue(100, 1));
-    assert_eq!(side.seqs().await, [1], "larger than the window");
-    assert!(side.is_silent().await);
+    let (_, mut receiver) = attach(&delivery, "bob", 7, queue(100, 1));
+    assert_eq!(receiver.seqs().await, [1], "larger than the window");
+    assert!(receiver.is_silent().await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queue_that_grows_wakes_whoever_is_attached() {
+async fn new_entries_are_pushed_to_attached_sessions() {
     let (group, delivery) = delivery().await;
-    let (_, mut side) = attach(&delivery, "bob", 7, queue(100, 1_000));
-    assert_eq!(side.seqs().await, [1, 2, 3, 4, 5]);
+    let (_, mut receiver) = attach(&delivery, "bob", 7, queue(100, 1_000));
+    assert_eq!(receiver.seqs().await, [1, 2, 3, 4, 5]);
     propose(&group, vec![messages("bob", 6..=6)]).await;
     delivery.wake([user("alice"), user("bob")].iter());
-    assert_eq!(side.seqs().await, [6]);
+    assert_eq!(receiver.seqs().await, [6]);
     delivery.detach(LinkId(7), 1);
-    assert!(side.0.recv().await.is_none(), "the attachment is removed");
+    assert!(
+        receiver.0.recv().await.is_none(),
+        "the attachment is removed"
+    );
 }
 
 /// Another device of Alice, and copies for it of two messages that her first device has sent.
@@ -202,7 +208,7 @@ fn copies() -> [command::Command; 2] {
         }),
     };
     let copies = command::Command::Inbound(Inbound {
-        source: SHARD.copies().0,
+        source: SHARD.copy_outbox().0,
         items: (1..=2).map(copy).collect(),
     });
     [laptop, copies]
@@ -211,7 +217,7 @@ fn copies() -> [command::Command; 2] {
 /// A client must not acknowledge each message that it sends, and must not take its own messages for lost ones. So the leader
 /// names them only with the next message.
 #[tokio::test(start_paused = true)]
-async fn a_device_is_told_of_its_own_messages_with_the_next_push() {
+async fn own_messages_are_reported_with_next_push() {
     let (group, delivery) = delivery().await;
     let (_, mut phone) = attach(&delivery, "alice", 7, queue(9, 1_000));
     assert!(phone.is_silent().await);
@@ -234,7 +240,7 @@ async fn a_device_is_told_of_its_own_messages_with_the_next_push() {
 
 /// Goal: a client can know when it has everything that waited. Method: the last entries are copies of messages that it has sent.
 #[tokio::test(start_paused = true)]
-async fn a_new_session_is_told_of_the_whole_queue() {
+async fn own_messages_at_end_of_backlog_are_reported_immediately() {
     let (group, delivery) = delivery().await;
     propose(&group, copies().to_vec()).await;
     let (_, mut phone) = attach(&delivery, "alice", 7, queue(9, 1_000));
@@ -248,53 +254,56 @@ async fn a_new_session_is_told_of_the_whole_queue() {
 /// A client with packet loss was displaced by its own older session. The older session had authenticated first, but its
 /// attach request arrived after that of the newer session.
 #[tokio::test(start_paused = true)]
-async fn the_session_that_authenticated_last_stays_whichever_attaches_first() {
+async fn newest_session_wins_regardless_of_attach_order() {
     let (_group, delivery) = delivery().await;
-    let [old, new] = [(); 2].map(|()| delivery.draw_epoch(1, ReplicaId(1)));
-    let (attached, mut side) = attach(&delivery, "bob", 1, session(new));
+    let [old, new] = [(); 2].map(|()| delivery.next_epoch(1, ReplicaId(1)));
+    let (attached, mut receiver) = attach(&delivery, "bob", 1, session(new));
     assert_eq!(attached, Ok(()));
     let (late, _) = attach(&delivery, "bob", 2, session(old));
     assert_eq!(late, Err(Code::Displaced));
-    assert!(side.is_silent().await, "the newer one stays");
+    assert!(receiver.is_silent().await, "the newer one stays");
 
     // When the same session attaches over another link, its old attachment ends without an error.
-    let (again, mut again_side) = attach(&delivery, "bob", 3, session(new));
-    assert_eq!(again, Ok(()));
-    assert_eq!(side.ended().await, None);
+    let (reattached, mut reattached_receiver) = attach(&delivery, "bob", 3, session(new));
+    assert_eq!(reattached, Ok(()));
+    assert_eq!(receiver.close_reason().await, None);
 
-    let newest = delivery.draw_epoch(2, ReplicaId(1));
-    let (newer, _side) = attach(&delivery, "bob", 4, session(newest));
+    let newest = delivery.next_epoch(2, ReplicaId(1));
+    let (newer, _receiver) = attach(&delivery, "bob", 4, session(newest));
     assert_eq!(newer, Ok(()));
-    assert_eq!(again_side.ended().await, Some(Code::Displaced));
+    assert_eq!(
+        reattached_receiver.close_reason().await,
+        Some(Code::Displaced)
+    );
 }
 
 /// Two processes with the credentials of one device do not displace each other in turn. The process that began last stays
 /// attached, also when the other process reconnects.
 #[tokio::test(start_paused = true)]
-async fn of_two_clients_the_one_that_began_last_stays() {
+async fn most_recently_started_client_wins() {
     let (_group, delivery) = delivery().await;
-    let [first, second, back] = [(); 3].map(|()| delivery.draw_epoch(1, ReplicaId(1)));
-    let of = |client: Epoch, epoch: Epoch| AttachRequest {
+    let [first, second, reconnect] = [(); 3].map(|()| delivery.next_epoch(1, ReplicaId(1)));
+    let request_for = |client: Epoch, epoch: Epoch| AttachRequest {
         client: Some(client),
         ..session(epoch)
     };
-    let (_, mut first_side) = attach(&delivery, "bob", 1, of(first, first));
-    let (_, mut second_side) = attach(&delivery, "bob", 2, of(second, second));
-    assert_eq!(first_side.ended().await, Some(Code::Displaced));
-    let (rejected, _) = attach(&delivery, "bob", 3, of(first, back));
+    let (_, mut first_receiver) = attach(&delivery, "bob", 1, request_for(first, first));
+    let (_, mut second_receiver) = attach(&delivery, "bob", 2, request_for(second, second));
+    assert_eq!(first_receiver.close_reason().await, Some(Code::Displaced));
+    let (rejected, _) = attach(&delivery, "bob", 3, request_for(first, reconnect));
     assert_eq!(rejected, Err(Code::Displaced));
-    assert!(second_side.is_silent().await);
+    assert!(second_receiver.is_silent().await);
     // The first client can attach once the second has detached.
     delivery.detach(LinkId(2), 1);
-    let (alone, _side) = attach(&delivery, "bob", 3, of(first, back));
+    let (alone, _receiver) = attach(&delivery, "bob", 3, request_for(first, reconnect));
     assert_eq!(alone, Ok(()));
 }
 
 /// openraft lets a restarted leader continue its term. The epochs that it drew before must not be drawn again.
 #[tokio::test(start_paused = true)]
-async fn epochs_rise_also_when_a_leader_restarts_in_its_term() {
+async fn epochs_increase_across_leader_restart_in_same_term() {
     let (group, before) = delivery().await;
-    let mut old = (0..100).map(|_| before.draw_epoch(1, ReplicaId(1)));
+    let mut old = (0..100).map(|_| before.next_epoch(1, ReplicaId(1)));
     let last = old.nth(99).unwrap();
     let after = Delivery::start(
         SHARD,
@@ -304,12 +313,12 @@ async fn epochs_rise_also_when_a_leader_restarts_in_its_term() {
         Arc::default(),
         CancellationToken::new(),
     );
-    let next = after.draw_epoch(1, ReplicaId(1));
+    let next = after.next_epoch(1, ReplicaId(1));
     assert!((next.term, next.counter) > (last.term, last.counter));
 }
 
 /// Adds one receipt for Alice from each of `peers`.
-async fn tell_alice(group: &RaftGroup, peers: std::ops::RangeInclusive<u64>) {
+async fn add_receipts_for_alice(group: &RaftGroup, peers: std::ops::RangeInclusive<u64>) {
     let items = peers.map(|number| InboundItem {
         number,
         item: Some(OutboxItem {
@@ -336,9 +345,9 @@ fn notices(window_notices: u32) -> AttachRequest {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_displaces_nobody_and_sees_receipts_from_its_beginning_on() {
+async fn watch_displaces_no_session_and_sees_only_new_receipts() {
     let (group, delivery) = delivery().await;
-    tell_alice(&group, 1..=1).await;
+    add_receipts_for_alice(&group, 1..=1).await;
     let (_, mut device) = attach_at(&delivery, "alice", 1, queue(9, 999), 0);
     let (_, mut watch) = attach_at(&delivery, "alice", 2, notices(9), 1);
     assert_eq!(
@@ -347,7 +356,7 @@ async fn a_watch_displaces_nobody_and_sees_receipts_from_its_beginning_on() {
         "the device has not acknowledged revision 1"
     );
     assert!(watch.is_silent().await);
-    tell_alice(&group, 2..=2).await;
+    add_receipts_for_alice(&group, 2..=2).await;
     wake(&delivery, "bob");
     assert!(watch.is_silent().await);
     wake(&delivery, "alice");
@@ -362,10 +371,10 @@ async fn a_watch_displaces_nobody_and_sees_receipts_from_its_beginning_on() {
 
 /// For a watch that did not read, every receipt was queued in memory, at the leader and at the session's node.
 #[tokio::test(start_paused = true)]
-async fn receipts_come_as_fast_as_they_are_read() {
+async fn receipts_respect_flow_control() {
     let (group, delivery) = delivery().await;
     let (_, mut watch) = attach_at(&delivery, "alice", 1, notices(2), 0);
-    tell_alice(&group, 1..=5).await;
+    add_receipts_for_alice(&group, 1..=5).await;
     wake(&delivery, "alice");
     assert_eq!(watch.revisions().await, [1, 2]);
     assert!(watch.is_silent().await, "the watch has room for two");
@@ -381,10 +390,10 @@ async fn receipts_come_as_fast_as_they_are_read() {
 /// Receipts that all devices have acknowledged are deleted. A watch that has not received them must be told that it
 /// missed them.
 #[tokio::test(start_paused = true)]
-async fn a_watch_that_was_too_slow_is_told_that_it_has_missed_some() {
+async fn slow_watch_is_notified_of_missed_receipts() {
     let (group, delivery) = delivery().await;
     let (_, mut watch) = attach_at(&delivery, "alice", 1, notices(1), 0);
-    tell_alice(&group, 1..=3).await;
+    add_receipts_for_alice(&group, 1..=3).await;
     wake(&delivery, "alice");
     assert_eq!(watch.revisions().await, [1]);
     let ack = command::Command::ReceiptAck(ReceiptAck {
@@ -393,32 +402,32 @@ async fn a_watch_that_was_too_slow_is_told_that_it_has_missed_some() {
         revision: 3,
     });
     propose(&group, vec![ack]).await;
-    tell_alice(&group, 4..=4).await;
+    add_receipts_for_alice(&group, 4..=4).await;
     let grant = Grant {
         attachment: 1,
         notices: 9,
         ..Grant::default()
     };
     delivery.grant(LinkId(1), &grant);
-    let push::Push::Receipts(seen) = watch.next().await else {
+    let push::Push::Receipts(page) = watch.next().await else {
         panic!("not receipts");
     };
-    assert_eq!((seen.missed_up_to, seen.receipts.len()), (3, 1));
-    assert_eq!(seen.receipts[0].revision, 4);
+    assert_eq!((page.missed_up_to, page.receipts.len()), (3, 1));
+    assert_eq!(page.receipts[0].revision, 4);
     assert!(watch.is_silent().await);
 }
 
 /// Pushes that only name expired entries needed no credit: for a client that did not read, one push for each expiry pass
 /// was queued.
 #[tokio::test(start_paused = true)]
-async fn pushes_of_nothing_but_expired_entries_need_room_too() {
+async fn pushes_of_only_expired_entries_require_credit() {
     let (group, delivery) = delivery().await;
     let request = AttachRequest {
         window_notices: 0,
         ..queue(9, 999)
     };
-    let (_, mut side) = attach_at(&delivery, "bob", 1, request, 0);
-    assert_eq!(side.seqs().await, [1, 2, 3, 4, 5]);
+    let (_, mut receiver) = attach_at(&delivery, "bob", 1, request, 0);
+    assert_eq!(receiver.seqs().await, [1, 2, 3, 4, 5]);
     propose(&group, vec![messages("bob", 6..=6)]).await;
     let ack = command::Command::Ack(Ack {
         user: "bob".to_owned(),
@@ -431,7 +440,7 @@ async fn pushes_of_nothing_but_expired_entries_need_room_too() {
     propose(&group, vec![ack]).await;
     wake(&delivery, "bob");
     assert!(
-        side.is_silent().await,
+        receiver.is_silent().await,
         "entry 6 is gone, and there is no credit to say so"
     );
     let grant = Grant {
@@ -440,26 +449,26 @@ async fn pushes_of_nothing_but_expired_entries_need_room_too() {
         ..Grant::default()
     };
     delivery.grant(LinkId(1), &grant);
-    assert_eq!(side.seqs().await, [0; 0]);
+    assert_eq!(receiver.seqs().await, [0; 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn attachments_end_with_their_device_link_and_leader() {
+async fn attachments_close_with_their_device_link_or_leader() {
     let (_group, delivery) = delivery().await;
     let watch = AttachRequest::default;
-    let (_, mut of_bob) = attach(&delivery, "bob", 1, watch());
-    let (_, mut of_link) = attach(&delivery, "alice", 2, watch());
+    let (_, mut bob) = attach(&delivery, "bob", 1, watch());
+    let (_, mut alice) = attach(&delivery, "alice", 2, watch());
     let (_, mut last) = attach(&delivery, "carol", 3, watch());
     let (rejected, _) = attach(&delivery, "dave", 4, watch());
     assert_eq!(rejected, Err(Code::Overloaded), "the bound is three");
 
-    delivery.end_device(&user("bob"), DeviceId(1), Code::RegisteredElsewhere);
-    assert_eq!(of_bob.ended().await, Some(Code::RegisteredElsewhere));
-    delivery.link_closed(LinkId(2));
-    assert!(of_link.0.recv().await.is_none());
-    delivery.end_all(None);
+    delivery.disconnect_device(&user("bob"), DeviceId(1), Code::RegisteredElsewhere);
+    assert_eq!(bob.close_reason().await, Some(Code::RegisteredElsewhere));
+    delivery.handle_link_closed(LinkId(2));
+    assert!(alice.0.recv().await.is_none());
+    delivery.close_all(None);
     assert_eq!(
-        last.ended().await,
+        last.close_reason().await,
         None,
         "the session attaches again at another node"
     );
@@ -468,21 +477,21 @@ async fn attachments_end_with_their_device_link_and_leader() {
 
 /// Any number of sessions of one device may watch. Once such sessions took the places of all other users.
 #[tokio::test(start_paused = true)]
-async fn a_user_that_watches_leaves_room_for_others() {
-    let (_group, delivery) = delivery_for(8).await;
+async fn watches_of_one_user_leave_capacity_for_others() {
+    let (_group, delivery) = delivery_with_limit(8).await;
     let watches = (1..=8).map(|link| attach(&delivery, "alice", link, AttachRequest::default()).0);
     let accepted = watches.filter(Result::is_ok).count();
     assert_eq!(accepted, 4);
-    let (of_bob, _side) = attach(&delivery, "bob", 9, AttachRequest::default());
-    assert_eq!(of_bob, Ok(()));
-    let (own_queue, _side) = attach(&delivery, "alice", 10, queue(1, 1));
+    let (bob, _receiver) = attach(&delivery, "bob", 9, AttachRequest::default());
+    assert_eq!(bob, Ok(()));
+    let (own_queue, _receiver) = attach(&delivery, "alice", 10, queue(1, 1));
     assert_eq!(own_queue, Ok(()), "its own device still receives");
 }
 
 /// A session that attached while a damaged replica stopped waited forever: it received neither pushes nor the end of its
 /// attachment.
 #[tokio::test(start_paused = true)]
-async fn attachments_to_a_stopped_replica_are_rejected() {
+async fn stopped_replica_rejects_attachments() {
     let (_group, delivery) = delivery().await;
     let cursor = Some(Cursor {
         incarnation: 1,
@@ -492,14 +501,14 @@ async fn attachments_to_a_stopped_replica_are_rejected() {
         cursor,
         ..AttachRequest::default()
     };
-    let (first, mut side) = attach(&delivery, "bob", 1, request.clone());
+    let (first, mut receiver) = attach(&delivery, "bob", 1, request.clone());
     assert!(first.is_ok());
     delivery.close();
     assert_eq!(
-        side.ended().await,
+        receiver.close_reason().await,
         None,
         "the session is told to attach again"
     );
-    let (late, _side) = attach(&delivery, "bob", 2, request);
+    let (late, _receiver) = attach(&delivery, "bob", 2, request);
     assert_eq!(late, Err(Code::Unavailable));
 }

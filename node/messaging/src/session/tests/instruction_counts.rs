@@ -1,7 +1,7 @@
 //! A benchmark that counts instructions (docs/PERFORMANCE.md): a session sends to many users, and the leader answers at once.
 
 use roost_cluster::listener::Connection;
-use roost_cluster::testing::{answered, count_instructions, router};
+use roost_cluster::testing::{count_instructions, outcome_response, router};
 use roost_proto::peer::{
     Authenticated, Request, Response, ShardRequest, ShardResponse, request, response,
     shard_request, shard_response,
@@ -17,19 +17,19 @@ use super::*;
 const MESSAGES: usize = 256;
 
 #[test]
-fn sends_are_answered() {
+fn handle_sends() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .unwrap();
     let (client, incoming) = mpsc::channel(MESSAGES);
-    let say = |frame| {
-        let frame = Ok::<_, Broken>(ClientFrame { frame: Some(frame) });
+    let send_frame = |frame| {
+        let frame = Ok::<_, FrameReadError>(ClientFrame { frame: Some(frame) });
         assert!(client.try_send(frame).is_ok(), "there is room for all");
     };
     let mut frames = runtime.block_on(async {
-        let script = Script::new(|_, request| answer(request)).attaching();
+        let script = MockPeers::new(|_, request| respond(request)).with_attachments();
         let sessions = Sessions::new(router(&Arc::new(script)));
         let mut frames = sessions.spawn(ReceiverStream::new(incoming), Connection::default());
         let hello = Hello {
@@ -37,12 +37,12 @@ fn sends_are_answered() {
             key: vec![7; 32].into(),
             ..Hello::default()
         };
-        say(In::Hello(hello));
+        send_frame(In::Hello(hello));
         let welcome = frames.next().await.unwrap().frame;
         assert!(matches!(welcome, Some(Out::Welcome(_))), "{welcome:?}");
         frames
     });
-    (0..MESSAGES).for_each(|number| say(In::Send(send(number))));
+    (0..MESSAGES).for_each(|number| send_frame(In::Send(send(number))));
     let responses =
         count_instructions(|| runtime.block_on(frames.by_ref().take(MESSAGES).collect::<Vec<_>>()));
     let accepted =
@@ -63,12 +63,12 @@ pub(super) fn send(number: usize) -> Send {
 }
 
 /// Authenticates every device and accepts every message, without looking at them.
-pub(super) fn answer(request: &Request) -> Option<Response> {
+pub(super) fn respond(request: &Request) -> Option<Response> {
     match &request.request {
         Some(request::Request::Shard(ShardRequest {
             request: Some(shard_request::Request::Propose(_)),
             ..
-        })) => answered(outcome::Outcome::Send(SendOutcome {
+        })) => outcome_response(outcome::Outcome::Send(SendOutcome {
             responses: vec![SendResponse::default()],
             ..SendOutcome::default()
         })),

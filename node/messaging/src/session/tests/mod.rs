@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use futures::StreamExt as _;
 use roost_base::config::Config;
 use roost_base::types::{ReplicaId, UserId};
-use roost_cluster::replica::clock::Reading;
-use roost_cluster::testing::{SHARD, Script, node, replicas, router};
+use roost_cluster::replica::clock::HealthReading;
+use roost_cluster::testing::{MockPeers, SHARD, node, replicas, router};
 use roost_proto::peer::{Authenticated, Response, ShardResponse, response, shard_response};
 use roost_proto::storage::{LocalReplica, ReplicaState};
 use roost_proto::v1::client_frame::Frame as In;
@@ -44,8 +44,8 @@ pub(super) fn context(
 /// Goal: a client that sends an undecodable frame is told so. If it were only cut off, it would connect and send the same
 /// again. Method: such a frame in place of hello, and one after a hello.
 #[tokio::test]
-async fn a_frame_that_cannot_be_decoded_is_answered_with_a_goodbye() {
-    let error = client_errors::last(Code::TooLarge, "9 MiB");
+async fn undecodable_frame_gets_goodbye() {
+    let error = client_errors::permanent(Code::TooLarge, "9 MiB");
     let hello = ClientFrame {
         frame: Some(In::Hello(Hello {
             user: "alice".to_owned(),
@@ -53,10 +53,10 @@ async fn a_frame_that_cannot_be_decoded_is_answered_with_a_goodbye() {
             ..Hello::default()
         })),
     };
-    let script = Arc::new(Script::new(|_, _| Some(authenticated())));
+    let script = Arc::new(MockPeers::new(|_, _| Some(authenticated())));
     let sessions = Sessions::new(router(&script));
-    let broken = || Err(Broken::Frame(error.clone()));
-    for frames in [vec![broken()], vec![Ok(hello), broken()]] {
+    let undecodable = || Err(FrameReadError::Frame(error.clone()));
+    for frames in [vec![undecodable()], vec![Ok(hello), undecodable()]] {
         let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
         let responses = sessions.spawn(incoming, Connection::default());
         let responses: Vec<_> = responses.collect().await;
@@ -70,9 +70,9 @@ async fn a_frame_that_cannot_be_decoded_is_answered_with_a_goodbye() {
 /// Goal: messages over the user's rate are rejected with the time to wait, and other frames pass. Method: with the default
 /// settings 10 MiB may be sent at once. Four more messages and a ping follow.
 #[tokio::test(start_paused = true)]
-async fn messages_over_the_rate_are_rejected_for_a_while() {
-    const AT_ONCE: usize = 160;
-    const ALL: usize = AT_ONCE + 4;
+async fn rate_limited_messages_get_retry_delay() {
+    const BURST: usize = 160;
+    const TOTAL: usize = BURST + 4;
     let body = bytes::Bytes::from(vec![7; 64 << 10]);
     let send = |number| {
         In::Send(Send {
@@ -86,25 +86,26 @@ async fn messages_over_the_rate_are_rejected_for_a_while() {
         ..Hello::default()
     });
     let mut frames = vec![hello];
-    frames.extend((0..ALL).map(send));
+    frames.extend((0..TOTAL).map(send));
     frames.push(In::Ping(Ping { nonce: 1 }));
     let frames = frames
         .into_iter()
-        .map(|frame| Ok::<_, Broken>(ClientFrame { frame: Some(frame) }));
+        .map(|frame| Ok::<_, FrameReadError>(ClientFrame { frame: Some(frame) }));
     let incoming = futures::stream::iter(frames).chain(futures::stream::pending());
 
-    let script = Script::new(|_, request| instruction_counts::answer(request)).attaching();
+    let script =
+        MockPeers::new(|_, request| instruction_counts::respond(request)).with_attachments();
     let sessions = Sessions::new(router(&Arc::new(script)));
     let responses = sessions.spawn(incoming, Connection::default());
-    let responses: Vec<_> = responses.take(1 + ALL + 1).collect().await;
+    let responses: Vec<_> = responses.take(1 + TOTAL + 1).collect().await;
     let errors = responses.iter().filter_map(|frame| match &frame.frame {
         Some(Out::Send(response)) => Some(response.error.as_ref()),
         _ => None,
     });
     let (rejected, accepted): (Vec<_>, Vec<_>) = errors.partition(Option::is_some);
-    assert_eq!((accepted.len(), rejected.len()), (AT_ONCE, ALL - AT_ONCE));
-    let is_told = |error: &v1::Error| error.retryable && error.retry_after_ms > 0;
-    assert!(rejected.into_iter().flatten().all(is_told));
+    assert_eq!((accepted.len(), rejected.len()), (BURST, TOTAL - BURST));
+    let has_retry_delay = |error: &v1::Error| error.retryable && error.retry_after_ms > 0;
+    assert!(rejected.into_iter().flatten().all(has_retry_delay));
 }
 
 fn authenticated() -> Response {
@@ -121,8 +122,8 @@ fn authenticated() -> Response {
 /// clients waited for leaders that only the other nodes could reach. Method: a node with one replica of a group of three,
 /// whose other two never answer.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_hears_no_other_sends_everybody_elsewhere() {
-    let script = Arc::new(Script::new(|_, _| None));
+async fn partitioned_node_redirects_all_clients() {
+    let script = Arc::new(MockPeers::new(|_, _| None));
     let replicas = replicas(&script);
     let local = LocalReplica {
         shard: SHARD.0,
@@ -135,8 +136,8 @@ async fn a_node_that_hears_no_other_sends_everybody_elsewhere() {
     replicas.open(&local, Some(members)).await.unwrap();
     let sessions = Sessions::new(Arc::new(Router::new(Arc::clone(&replicas))));
     let connect = || {
-        let silent = futures::stream::pending::<Result<ClientFrame, Broken>>();
-        sessions.spawn(silent, Connection::default())
+        let idle_client = futures::stream::pending::<Result<ClientFrame, FrameReadError>>();
+        sessions.spawn(idle_client, Connection::default())
     };
     let mut before = connect();
     tokio::time::sleep(Duration::from_millis(850)).await;
@@ -165,10 +166,10 @@ async fn a_node_that_hears_no_other_sends_everybody_elsewhere() {
 /// Regression: all nodes had the same default name, and a stopping node left every server with its own name out of the
 /// goodbye. Its clients stayed with it until their time-out.
 #[tokio::test]
-async fn a_node_that_stops_names_the_others_whatever_their_names() {
-    let sessions = Sessions::new(router(&Arc::new(Script::new(|_, _| None))));
-    let silent = futures::stream::pending::<Result<ClientFrame, Broken>>();
-    let mut frames = sessions.spawn(silent, Connection::default());
+async fn stopping_node_lists_other_nodes_with_same_name() {
+    let sessions = Sessions::new(router(&Arc::new(MockPeers::new(|_, _| None))));
+    let idle_client = futures::stream::pending::<Result<ClientFrame, FrameReadError>>();
+    let mut frames = sessions.spawn(idle_client, Connection::default());
     sessions.drain(Duration::from_secs(1)).await;
     let Some(Out::Goodbye(mut goodbye)) = frames.next().await.unwrap().frame else {
         panic!("no goodbye");
@@ -180,18 +181,19 @@ async fn a_node_that_stops_names_the_others_whatever_their_names() {
 /// Regression: after an update the last node had no sessions, and another one twice its share, until clients connected again by
 /// themselves. Method: 200 clients at this node and none at two others, of which the second one has fewer sessions.
 #[tokio::test(start_paused = true)]
-async fn a_node_with_most_sessions_sends_some_clients_to_the_others() {
-    let script = Script::new(|_, request| instruction_counts::answer(request)).attaching();
+async fn busiest_node_redirects_some_clients() {
+    let script =
+        MockPeers::new(|_, request| instruction_counts::respond(request)).with_attachments();
     let router = router(&Arc::new(script));
     let sessions = Sessions::new(Arc::clone(&router));
-    tokio::spawn(Arc::clone(&sessions).even_out());
+    tokio::spawn(Arc::clone(&sessions).run_rebalancer());
     let connect = |number: u64| {
         let hello = In::Hello(Hello {
             user: format!("user-{number}"),
             key: vec![7; 32].into(),
             ..Hello::default()
         });
-        let hello = Ok::<_, Broken>(ClientFrame { frame: Some(hello) });
+        let hello = Ok::<_, FrameReadError>(ClientFrame { frame: Some(hello) });
         let incoming = futures::stream::iter([hello]).chain(futures::stream::pending());
         sessions.spawn(incoming, Connection::default())
     };
@@ -202,19 +204,19 @@ async fn a_node_with_most_sessions_sends_some_clients_to_the_others() {
             _ => None,
         })
     });
-    let mut moved = 0;
-    while moved < 60 {
+    let mut redirected = 0;
+    while redirected < 60 {
         for (other, count) in [(2, 20), (3, 10)] {
-            let reading = Reading {
+            let reading = HealthReading {
                 sessions: Some(count),
-                ..Reading::default()
+                ..HealthReading::default()
             };
-            router.replicas.vitals.note(node(other), reading, 0);
+            router.replicas.peer_health.record(node(other), reading, 0);
         }
-        let soon = Duration::from_millis(100);
-        if let Ok(goodbye) = tokio::time::timeout(soon, goodbyes.next()).await {
+        let poll_timeout = Duration::from_millis(100);
+        if let Ok(goodbye) = tokio::time::timeout(poll_timeout, goodbyes.next()).await {
             assert_eq!(goodbye.unwrap().servers, ["host-3:7400", "host-2:7400"]);
-            moved += 1;
+            redirected += 1;
         }
     }
 }

@@ -8,8 +8,8 @@ use roost_proto::peer::{ExportUser, ListUsers, UserSummary, shard_request, shard
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{PAGE, WITHIN, mismatch};
-use crate::edge::status_of;
+use super::{PAGE_SIZE, REQUEST_TIMEOUT, unexpected_response};
+use crate::edge::to_status;
 
 pub(super) async fn list_shard(
     router: &Router,
@@ -20,17 +20,17 @@ pub(super) async fn list_shard(
     loop {
         let request = shard_request::Request::ListUsers(ListUsers {
             after: after.clone(),
-            limit: PAGE,
+            limit: PAGE_SIZE,
         });
         let response = router
-            .request(shard, request, WITHIN)
+            .request(shard, request, REQUEST_TIMEOUT)
             .await
-            .map_err(|error| status_of(&client_errors::from_router(&error)))?;
+            .map_err(|error| to_status(&client_errors::from_router(&error)))?;
         let shard_response::Response::Users(page) = response else {
-            return Err(mismatch());
+            return Err(unexpected_response());
         };
         for user in page.users {
-            if accounts.send(Ok(account(router, user))).await.is_err() {
+            if accounts.send(Ok(to_account(router, user))).await.is_err() {
                 return Ok(());
             }
         }
@@ -53,10 +53,12 @@ pub(super) async fn export(
             user: user.to_string(),
             from,
         });
-        let response = router.request(router.shard_of(user), request, WITHIN).await;
-        let response = response.map_err(|error| status_of(&client_errors::from_router(&error)))?;
+        let response = router
+            .request(router.shard_of(user), request, REQUEST_TIMEOUT)
+            .await;
+        let response = response.map_err(|error| to_status(&client_errors::from_router(&error)))?;
         let shard_response::Response::Export(page) = response else {
-            return Err(mismatch());
+            return Err(unexpected_response());
         };
         for row in page.rows {
             if rows.send(Ok(row)).await.is_err() {
@@ -70,9 +72,9 @@ pub(super) async fn export(
     }
 }
 
-fn account(router: &Router, user: UserSummary) -> Account {
+fn to_account(router: &Router, user: UserSummary) -> Account {
     Account {
-        audit_id: audit_log::name_of(&router.placement().secret, &user.user),
+        audit_id: audit_log::audit_id(&router.placement().secret, &user.user),
         user: user.user,
         queued_entries: user.entries,
         queued_bytes: user.bytes,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{Stream, StreamExt as _};
-use roost_base::audit_log::{Action, Line, Outcome, Position};
+use roost_base::audit_log::{Action, AuditRecord, Outcome, Position};
 use roost_base::types::UserId;
 use roost_base::{audit_log, auth};
 use roost_cluster::context::NodeContext;
@@ -14,50 +14,52 @@ use roost_proto::peer::{ReadLogPosition, shard_request, shard_response};
 use roost_proto::v1::Code;
 use tonic::{Request, Response, Status};
 
-use super::{AdminService, Answered, LOG_WITHIN, WITHIN, mismatch};
-use crate::edge::status_of;
+use super::{
+    AUDIT_LOG_TIMEOUT, AdminService, REQUEST_TIMEOUT, ResponseStream, unexpected_response,
+};
+use crate::edge::to_status;
 
 impl AdminService {
-    pub(super) async fn check<T>(&self, request: Request<T>) -> Result<T, Status> {
-        let connection = Connection::of(request.extensions());
-        connection.has_asked();
+    pub(super) async fn authorize<T>(&self, request: Request<T>) -> Result<T, Status> {
+        let connection = Connection::from_extensions(request.extensions());
+        connection.record_request();
         let authorization = request
             .metadata()
             .get("authorization")
             .and_then(|value| value.to_str().ok());
-        if auth::admin_is_welcome(authorization, &self.router()?.placement().admin_token_hash) {
+        if auth::is_valid_admin_token(authorization, &self.router()?.placement().admin_token_hash) {
             connection.trust();
             Ok(request.into_inner())
         } else {
-            if let Some(calls) = self.rejections.count() {
+            if let Some(calls) = self.rejections.record() {
                 // The call fails in any case, and the node's log reports the error.
-                drop(self.note(Action::Rejected, None, &calls.to_string()).await);
+                drop(self.audit(Action::Rejected, None, &calls.to_string()).await);
             }
-            Err(wrong_token())
+            Err(invalid_token_error())
         }
     }
 
     /// Writes a command to the audit log. The caller must not carry it out if this fails.
-    pub(super) async fn note(
+    pub(super) async fn audit(
         &self,
         command: Action,
         user: Option<&UserId>,
         name: &str,
     ) -> Result<(), Status> {
         let written = self.write_line(command, user, name, None).await;
-        written.map_err(|why| not_logged("was not carried out", &why))
+        written.map_err(|reason| audit_log_error("was not carried out", &reason))
     }
 
     /// Carries out a change of an account between two lines of the audit log: the request and its
     /// outcome. The change succeeds only if both are written.
-    pub(super) async fn logged<T>(
+    pub(super) async fn with_audit<T>(
         &self,
         command: Action,
         user: &UserId,
         name: &str,
         change: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        self.note(command, Some(user), name).await?;
+        self.audit(command, Some(user), name).await?;
         let result = change.await;
         let outcome = match &result {
             Ok(_) => Outcome::Done(self.log_position(user).await?),
@@ -67,24 +69,25 @@ impl AdminService {
         let written = self
             .write_line(command, Some(user), name, Some(outcome))
             .await;
-        let done = result?;
-        written.map_err(|why| not_logged("was carried out, but must be repeated", &why))?;
-        Ok(done)
+        let value = result?;
+        written
+            .map_err(|reason| audit_log_error("was carried out, but must be repeated", &reason))?;
+        Ok(value)
     }
 
     async fn log_position(&self, user: &UserId) -> Result<Position, Status> {
         let router = self.router()?;
         let shard = router.shard_of(user);
         let read = shard_request::Request::ReadLogPosition(ReadLogPosition {});
-        match router.request(shard, read, WITHIN).await {
+        match router.request(shard, read, REQUEST_TIMEOUT).await {
             Ok(shard_response::Response::LogPosition(end)) => Ok(Position {
                 cluster: router.placement().cluster_id.clone(),
                 shard: shard.0,
                 term: end.term,
                 index: end.index,
             }),
-            Ok(_) => Err(mismatch()),
-            Err(error) => Err(status_of(&client_errors::from_router(&error))),
+            Ok(_) => Err(unexpected_response()),
+            Err(error) => Err(to_status(&client_errors::from_router(&error))),
         }
     }
 
@@ -96,14 +99,14 @@ impl AdminService {
         name: &str,
         outcome: Option<Outcome>,
     ) -> Result<(), String> {
-        let context = &self.gate.context;
+        let context = &self.services.context;
         let secret = &context.placement().secret;
-        let time = UNIX_EPOCH + Duration::from_millis((context.wall)());
-        let line = Line {
+        let time = UNIX_EPOCH + Duration::from_millis((context.wall_clock)());
+        let line = AuditRecord {
             time: humantime::format_rfc3339_millis(time).to_string(),
             command,
             account: user.map_or_else(String::new, |user| {
-                audit_log::name_of(secret, user.as_str())
+                audit_log::audit_id(secret, user.as_str())
             }),
             name: name.to_owned(),
             outcome,
@@ -115,44 +118,47 @@ impl AdminService {
             let append = move || (log.append(&line), permit).0;
             anyhow::Ok(tokio::task::spawn_blocking(append).await??)
         };
-        let why = match tokio::time::timeout(LOG_WITHIN, written).await {
+        let reason = match tokio::time::timeout(AUDIT_LOG_TIMEOUT, written).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "the disk does not respond".to_owned(),
         };
-        tracing::error!(why, ?command, "cannot write admin.log");
-        Err(why)
+        tracing::error!(reason, ?command, "cannot write admin.log");
+        Err(reason)
     }
 
     /// As [`check`](Self::check), for a call with a stream as its answer.
-    pub(super) async fn check_for_stream<T>(
+    pub(super) async fn authorize_stream<T>(
         &self,
         request: Request<T>,
-    ) -> Result<(T, Permit), Status> {
-        let context = Arc::clone(&self.gate.context);
+    ) -> Result<(T, StreamPermit), Status> {
+        let context = Arc::clone(&self.services.context);
         let hash = context.placement().admin_token_hash.clone();
-        Ok((self.check(request).await?, Permit { context, hash }))
+        Ok((
+            self.authorize(request).await?,
+            StreamPermit { context, hash },
+        ))
     }
 }
 
 /// The admin token with which a stream was opened.
-pub(super) struct Permit {
+pub(super) struct StreamPermit {
     context: Arc<NodeContext>,
     hash: Vec<u8>,
 }
 
-impl Permit {
+impl StreamPermit {
     /// Ends the stream with an error when the token is changed.
     pub(super) fn guard<T>(
         self,
         stream: impl Stream<Item = Result<T, Status>> + Send + 'static,
-    ) -> Response<Answered<T>> {
-        let is_welcome = move || self.context.placement().admin_token_hash == self.hash;
+    ) -> Response<ResponseStream<T>> {
+        let is_authorized = move || self.context.placement().admin_token_hash == self.hash;
         let checked = stream.map(move |item| {
-            if is_welcome() {
+            if is_authorized() {
                 item
             } else {
-                Err(wrong_token())
+                Err(invalid_token_error())
             }
         });
         Response::new(checked.boxed())
@@ -161,19 +167,19 @@ impl Permit {
 
 /// Returns whether a command has certainly not been applied.
 fn is_final(status: &Status) -> bool {
-    let error = roost_proto::status::error_in(status);
+    let error = roost_proto::status::decode_error(status);
     error.is_some_and(|error| !error.retryable && error.code() != Code::Internal)
 }
 
-fn not_logged(consequence: &str, why: &str) -> Status {
+fn audit_log_error(consequence: &str, reason: &str) -> Status {
     let message = format!(
-        "the command {consequence}: this node cannot write admin.log ({why}). Free space on its \
+        "the command {consequence}: this node cannot write admin.log ({reason}). Free space on its \
          disk, or use another node"
     );
-    status_of(&client_errors::retryable(Code::Unavailable, &message, 0))
+    to_status(&client_errors::retryable(Code::Unavailable, &message, 0))
 }
 
-fn wrong_token() -> Status {
-    let why = "the admin token is missing or wrong; see --admin-token";
-    status_of(&client_errors::last(Code::Unauthenticated, why))
+fn invalid_token_error() -> Status {
+    let reason = "the admin token is missing or wrong; see --admin-token";
+    to_status(&client_errors::permanent(Code::Unauthenticated, reason))
 }

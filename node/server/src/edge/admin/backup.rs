@@ -22,23 +22,23 @@ use roost_proto::peer::{
 use roost_proto::v1::{Code, Error};
 
 /// Time limit for each of the three steps of a cut. Together they are within the time-out of the caller.
-const STEP_WITHIN: Duration = Duration::from_millis(1_500);
+const PHASE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Time limit for a node to send a chunk, which may wait behind snapshots.
-const CHUNK_WITHIN: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tries for one chunk.
-const CHUNK_TRIES: usize = 3;
+const CHUNK_ATTEMPTS_MAX: usize = 3;
 
 type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
 /// Freezes the states of all user shards.
-pub(super) async fn cut(router: &Router) -> Result<BackupSnapshot, Error> {
+pub(super) async fn take_snapshot(router: &Router) -> Result<BackupSnapshot, Error> {
     let id = rand::random();
-    let held = step(router, id, false).await?;
-    let frozen = step(router, id, true).await?;
+    let held = run_phase(router, id, false).await?;
+    let frozen = run_phase(router, id, true).await?;
     // Read afterwards, so that no state has a higher level than this one.
-    let placement = router.refresh_placement(STEP_WITHIN).await;
+    let placement = router.refresh_placement(PHASE_TIMEOUT).await;
     let placement = placement.map_err(|error| client_errors::from_router(&error))?;
     Ok(BackupSnapshot {
         id,
@@ -47,47 +47,47 @@ pub(super) async fn cut(router: &Router) -> Result<BackupSnapshot, Error> {
         cluster_id: placement.cluster_id.clone(),
         fingerprint: placement.secret.fingerprint(),
         active_level: placement.active_level,
-        replication_factor: placement.copies,
-        restores: placement.restorations.clone(),
+        replication_factor: placement.replication_factor,
+        restores: placement.restores.clone(),
     })
 }
 
 /// One step of a cut, at all leaders.
-async fn step(
+async fn run_phase(
     router: &Router,
-    cut: u64,
-    freezes: bool,
+    snapshot_id: u64,
+    freeze: bool,
 ) -> Result<Vec<PrepareBackupResponse>, Error> {
-    let steps = router.placement().user_shards().map(|shard| async move {
-        let step = shard_request::Request::PrepareBackup(PrepareBackup {
-            snapshot_id: cut,
-            freeze: freezes,
+    let requests = router.placement().user_shards().map(|shard| async move {
+        let request = shard_request::Request::PrepareBackup(PrepareBackup {
+            snapshot_id,
+            freeze,
         });
-        match router.request(shard, step, STEP_WITHIN).await {
+        match router.request(shard, request, PHASE_TIMEOUT).await {
             Ok(shard_response::Response::PrepareBackup(response)) if !response.node.is_empty() => {
                 Ok(response)
             }
-            Ok(_) => Err(again(&format!(
+            Ok(_) => Err(unavailable(&format!(
                 "shard {shard} has got another leader during the cut"
             ))),
             Err(error) => Err(client_errors::from_router(&error)),
         }
     });
-    try_join_all(steps).await
+    try_join_all(requests).await
 }
 
 /// The chunks of a frozen state.
-pub(super) fn shard(router: Arc<Router>, frozen: &ShardSnapshot) -> Result<Chunks, Error> {
-    let node = NodeId::parse(&frozen.node);
-    let node = node.map_err(|error| client_errors::last(Code::Invalid, &error.to_string()))?;
-    let (shard, cut) = (frozen.shard, frozen.snapshot_id);
+pub(super) fn stream_shard(router: Arc<Router>, snapshot: &ShardSnapshot) -> Result<Chunks, Error> {
+    let node = NodeId::parse(&snapshot.node);
+    let node = node.map_err(|error| client_errors::permanent(Code::Invalid, &error.to_string()))?;
+    let (shard, snapshot_id) = (snapshot.shard, snapshot.snapshot_id);
     let chunks = stream::try_unfold((router, 0), move |(router, number)| async move {
-        let chunk = chunk(
+        let chunk = fetch_chunk(
             &router,
             node,
             ReadSnapshotChunk {
                 shard,
-                snapshot_id: cut,
+                snapshot_id,
                 number,
             },
         )
@@ -97,14 +97,18 @@ pub(super) fn shard(router: Arc<Router>, frozen: &ShardSnapshot) -> Result<Chunk
     Ok(chunks.boxed())
 }
 
-async fn chunk(router: &Router, node: NodeId, read: ReadSnapshotChunk) -> Result<Bytes, Error> {
-    for _ in 0..CHUNK_TRIES {
+async fn fetch_chunk(
+    router: &Router,
+    node: NodeId,
+    read: ReadSnapshotChunk,
+) -> Result<Bytes, Error> {
+    for _ in 0..CHUNK_ATTEMPTS_MAX {
         let request = Request {
             request: Some(request::Request::ReadSnapshotChunk(read)),
         };
         let response = router
             .peers
-            .call(node, Lane::Bulk, CHUNK_WITHIN, request)
+            .call(node, Lane::Bulk, CHUNK_TIMEOUT, request)
             .await;
         let failure = match response.map(|response| response.response) {
             Ok(Some(response::Response::SnapshotChunk(response))) => return Ok(response.chunk),
@@ -112,18 +116,18 @@ async fn chunk(router: &Router, node: NodeId, read: ReadSnapshotChunk) -> Result
             | Err(peer::Error::Failed(_, failure)) => failure,
             _ => continue,
         };
-        if let replica::Error::Internal(why) = failure.into() {
-            return Err(client_errors::last(Code::Internal, &why));
+        if let replica::Error::Internal(reason) = failure.into() {
+            return Err(client_errors::permanent(Code::Internal, &reason));
         }
     }
-    Err(again(&format!(
+    Err(unavailable(&format!(
         "the node that has frozen shard {} has stopped, or cannot be reached",
         read.shard
     )))
 }
 
 /// The blocks of a file, at this node's rate for snapshots.
-pub(super) async fn file(
+pub(super) async fn stream_file(
     router: Arc<Router>,
     media: Arc<Media>,
     file: &OwnedFile,
@@ -134,15 +138,16 @@ pub(super) async fn file(
         let (router, media, file) = (Arc::clone(&router), Arc::clone(&media), file.clone());
         async move {
             // A final code, so that the caller can tell this from an outage of the cluster.
-            let unreadable = |error: Error| client_errors::last(Code::NotDelivered, &error.message);
-            let block = media.read(&file, number).await.map_err(unreadable)?;
-            router.replicas.pace().wait(block.len()).await;
+            let unreadable =
+                |error: Error| client_errors::permanent(Code::NotDelivered, &error.message);
+            let block = media.read_block(&file, number).await.map_err(unreadable)?;
+            router.replicas.snapshot_throttle().wait(block.len()).await;
             Ok(block)
         }
     });
     Ok(blocks.boxed())
 }
 
-fn again(why: &str) -> Error {
-    client_errors::retryable(Code::Unavailable, why, 0)
+fn unavailable(reason: &str) -> Error {
+    client_errors::retryable(Code::Unavailable, reason, 0)
 }

@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryFutureExt as _};
-use roost_base::audit_log::{Action, AdminLog};
+use roost_base::audit_log::{Action, AuditLog};
 use roost_base::auth::{AdminToken, DeviceKey};
 use roost_base::telemetry::Throttle;
-use roost_base::types::{NodeId, ShardId, UserId, check_device_name};
-use roost_cluster::controller::join_requests::change;
+use roost_base::types::{NodeId, ShardId, UserId, validate_device_name};
+use roost_cluster::controller::join_requests::propose_change;
 use roost_cluster::router::{Router, client_errors};
-use roost_messaging::service_handle::Gate;
+use roost_messaging::service_handle::ServiceHandle;
 use roost_messaging::webhooks::check_url;
 use roost_proto::admin::admin_server::Admin;
 use roost_proto::admin::read_backup_request::Part;
@@ -42,32 +42,32 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::status_of;
+use super::to_status;
 
 /// Time limit for a shard to answer an operator's request. The client waits a little longer, so that it hears the reason.
-const WITHIN: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long `status` waits for a node, which may be dead.
-const STATUS_WITHIN: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of accounts in one page of a listing.
-const PAGE: u32 = 200;
+const PAGE_SIZE: u32 = 200;
 /// Rows of an export that wait to be sent. A row may hold a message of the largest size.
 const EXPORT_ROWS_MAX: usize = 16;
 /// Time limit for a line to reach the audit log. After it, the command fails.
-const LOG_WITHIN: Duration = Duration::from_secs(3);
+const AUDIT_LOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of threads that write the audit log, so that a hanging disk blocks no more.
 const LOG_WRITERS_MAX: usize = 32;
 /// Time limit for this node to read the placement after a change of the admin token.
-const REFRESH_WITHIN: Duration = Duration::from_millis(500);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What each node has said of itself; `None` if it is silent.
-type Answers = BTreeMap<NodeId, Option<peer::StatusResponse>>;
+type NodeStatuses = BTreeMap<NodeId, Option<peer::StatusResponse>>;
 
-type Answered<T> = BoxStream<'static, Result<T, Status>>;
+type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The admin service.
 pub struct AdminService {
-    gate: Arc<Gate>,
-    log: Arc<AdminLog>,
+    services: Arc<ServiceHandle>,
+    log: Arc<AuditLog>,
     log_writers: Arc<Semaphore>,
     rejections: Throttle,
 }
@@ -75,36 +75,39 @@ pub struct AdminService {
 impl AdminService {
     /// Rejects requests until the node has joined its cluster.
     #[must_use]
-    pub fn new(gate: Arc<Gate>) -> Self {
+    pub fn new(services: Arc<ServiceHandle>) -> Self {
         Self {
-            log: Arc::new(AdminLog::new(&gate.context.config.data_dir)),
+            log: Arc::new(AuditLog::new(&services.context.config.data_dir)),
             log_writers: Arc::new(Semaphore::new(LOG_WRITERS_MAX)),
             rejections: Throttle::new(),
-            gate,
+            services,
         }
     }
 
     /// Proposes a command to the meta shard.
     async fn change_cluster(&self, command: command::Command) -> Result<(), Status> {
-        let changed = change(self.router()?, command, WITHIN).await;
-        changed.map_err(|error| status_of(&error))
+        let changed = propose_change(self.router()?, command, REQUEST_TIMEOUT).await;
+        changed.map_err(|error| to_status(&error))
     }
 
     fn router(&self) -> Result<&Arc<Router>, Status> {
-        let sessions = self.gate.sessions().map_err(|error| status_of(&error))?;
+        let sessions = self
+            .services
+            .sessions()
+            .map_err(|error| to_status(&error))?;
         Ok(&sessions.router)
     }
 
     async fn propose(&self, user: &UserId, command: command::Command) -> Result<Outcome, Status> {
         let router = self.router()?;
         router
-            .propose(router.shard_of(user), command, WITHIN)
+            .propose(router.shard_of(user), command, REQUEST_TIMEOUT)
             .await
-            .map_err(|error| status_of(&client_errors::from_router(&error)))
+            .map_err(|error| to_status(&client_errors::from_router(&error)))
     }
 
     /// Proposes and logs a command that only has to be done.
-    async fn change(
+    async fn change_account(
         &self,
         action: Action,
         user: &UserId,
@@ -114,10 +117,10 @@ impl AdminService {
         let change = async {
             match self.propose(user, command).await?.outcome {
                 Some(outcome::Outcome::Done(_)) => Ok(()),
-                other => Err(rejected(other)),
+                other => Err(outcome_error(other)),
             }
         };
-        self.logged(action, user, name, change).await
+        self.with_audit(action, user, name, change).await
     }
 }
 
@@ -127,10 +130,10 @@ impl Admin for AdminService {
         &self,
         request: Request<AddDeviceRequest>,
     ) -> Result<Response<AddDeviceResponse>, Status> {
-        let request = self.check(request).await?;
+        let request = self.authorize(request).await?;
         let user = parse_user(&request.user)?;
-        check_device_name(&request.name).map_err(invalid)?;
-        let key = DeviceKey::parse(&request.key).map_err(invalid)?;
+        validate_device_name(&request.name).map_err(invalid_argument)?;
+        let key = DeviceKey::parse(&request.key).map_err(invalid_argument)?;
         let command = command::Command::AddDevice(storage::AddDevice {
             user: request.user,
             name: request.name.clone(),
@@ -143,10 +146,10 @@ impl Admin for AdminService {
                     device: device.device,
                     incarnation: device.incarnation,
                 })),
-                other => Err(rejected(other)),
+                other => Err(outcome_error(other)),
             }
         };
-        self.logged(Action::AddDevice, &user, &request.name, add)
+        self.with_audit(Action::AddDevice, &user, &request.name, add)
             .await
     }
 
@@ -154,15 +157,15 @@ impl Admin for AdminService {
         &self,
         request: Request<RemoveDeviceRequest>,
     ) -> Result<Response<RemoveDeviceResponse>, Status> {
-        let request = self.check(request).await?;
+        let request = self.authorize(request).await?;
         let user = parse_user(&request.user)?;
-        check_device_name(&request.name).map_err(invalid)?;
+        validate_device_name(&request.name).map_err(invalid_argument)?;
         let command = storage::RemoveDevice {
             user: request.user,
             name: request.name.clone(),
             by_device: 0,
         };
-        self.change(
+        self.change_account(
             Action::RemoveDevice,
             &user,
             &request.name,
@@ -176,13 +179,13 @@ impl Admin for AdminService {
         &self,
         request: Request<RemoveAccountRequest>,
     ) -> Result<Response<RemoveAccountResponse>, Status> {
-        let user = parse_user(&self.check(request).await?.user)?;
+        let user = parse_user(&self.authorize(request).await?.user)?;
         let command = storage::RemoveAccount {
             user: user.to_string(),
             by_device: 0,
             ..storage::RemoveAccount::default()
         };
-        self.change(
+        self.change_account(
             Action::RemoveAccount,
             &user,
             "",
@@ -196,7 +199,7 @@ impl Admin for AdminService {
         &self,
         request: Request<SuspendAccountRequest>,
     ) -> Result<Response<SuspendAccountResponse>, Status> {
-        let request = self.check(request).await?;
+        let request = self.authorize(request).await?;
         let user = parse_user(&request.user)?;
         let action = if request.suspended {
             Action::Suspend
@@ -207,7 +210,7 @@ impl Admin for AdminService {
             user: request.user,
             suspended: request.suspended,
         };
-        self.change(action, &user, "", command::Command::Suspend(command))
+        self.change_account(action, &user, "", command::Command::Suspend(command))
             .await?;
         Ok(Response::new(SuspendAccountResponse {}))
     }
@@ -216,12 +219,12 @@ impl Admin for AdminService {
         &self,
         request: Request<UnlockAccountRequest>,
     ) -> Result<Response<UnlockAccountResponse>, Status> {
-        let user = parse_user(&self.check(request).await?.user)?;
+        let user = parse_user(&self.authorize(request).await?.user)?;
         let command = storage::SetLock {
             user: user.to_string(),
             ..storage::SetLock::default()
         };
-        self.change(
+        self.change_account(
             Action::Unlock,
             &user,
             "",
@@ -235,42 +238,46 @@ impl Admin for AdminService {
         &self,
         request: Request<ChangeServiceRequest>,
     ) -> Result<Response<ChangeServiceResponse>, Status> {
-        let request = self.check(request).await?;
+        let request = self.authorize(request).await?;
         let user = parse_user(&request.user)?;
-        let sessions = self.gate.sessions().map_err(|error| status_of(&error))?;
+        let sessions = self
+            .services
+            .sessions()
+            .map_err(|error| to_status(&error))?;
         if let Some(change) = request.change {
             let (action, name) = match &change.change {
                 Some(Change::Grant(token)) => {
-                    check_device_name(&token.name).map_err(invalid)?;
+                    validate_device_name(&token.name).map_err(invalid_argument)?;
                     (Action::GrantToken, token.name.as_str())
                 }
                 Some(Change::Revoke(name)) => {
-                    check_device_name(name).map_err(invalid)?;
+                    validate_device_name(name).map_err(invalid_argument)?;
                     (Action::RevokeToken, name.as_str())
                 }
                 Some(Change::Webhook(webhook)) if !webhook.url.is_empty() => {
-                    check_url(&self.gate.context.config.app, &webhook.url).map_err(invalid)?;
+                    check_url(&self.services.context.config.app, &webhook.url)
+                        .map_err(invalid_argument)?;
                     (Action::SetWebhook, "")
                 }
                 Some(Change::Webhook(_)) | None => (Action::RemoveWebhook, ""),
             };
             let changed = sessions.accounts.change_service(&user, change.clone());
-            let changed = changed.map_err(|error| status_of(&error));
-            self.logged(action, &user, name, changed).await?;
+            let changed = changed.map_err(|error| to_status(&error));
+            self.with_audit(action, &user, name, changed).await?;
         }
         let service = sessions.accounts.service(&user).await;
-        Ok(Response::new(service.map_err(|error| status_of(&error))?))
+        Ok(Response::new(service.map_err(|error| to_status(&error))?))
     }
 
-    type ExportAccountStream = Answered<ExportedRow>;
+    type ExportAccountStream = ResponseStream<ExportedRow>;
 
     async fn export_account(
         &self,
         request: Request<ExportAccountRequest>,
     ) -> Result<Response<Self::ExportAccountStream>, Status> {
-        let (request, permit) = self.check_for_stream(request).await?;
+        let (request, permit) = self.authorize_stream(request).await?;
         let user = parse_user(&request.user)?;
-        self.note(Action::ExportAccount, Some(&user), "").await?;
+        self.audit(Action::ExportAccount, Some(&user), "").await?;
         let (rows, stream) = mpsc::channel(EXPORT_ROWS_MAX);
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
@@ -282,15 +289,15 @@ impl Admin for AdminService {
         Ok(permit.guard(ReceiverStream::new(stream)))
     }
 
-    type ListAccountsStream = Answered<Account>;
+    type ListAccountsStream = ResponseStream<Account>;
 
     async fn list_accounts(
         &self,
         request: Request<ListAccountsRequest>,
     ) -> Result<Response<Self::ListAccountsStream>, Status> {
-        let (_, permit) = self.check_for_stream(request).await?;
-        self.note(Action::ListAccounts, None, "").await?;
-        let (accounts, stream) = mpsc::channel(PAGE as usize);
+        let (_, permit) = self.authorize_stream(request).await?;
+        self.audit(Action::ListAccounts, None, "").await?;
+        let (accounts, stream) = mpsc::channel(PAGE_SIZE as usize);
         let router = Arc::clone(self.router()?);
         tokio::spawn(async move {
             for shard in router.placement().user_shards() {
@@ -308,22 +315,22 @@ impl Admin for AdminService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        self.check(request).await?;
-        Ok(Response::new(status::of(self.router()?).await))
+        self.authorize(request).await?;
+        Ok(Response::new(status::cluster_status(self.router()?).await))
     }
 
     async fn set_node_state(
         &self,
         request: Request<SetNodeStateRequest>,
     ) -> Result<Response<SetNodeStateResponse>, Status> {
-        let request = self.check(request).await?;
+        let request = self.authorize(request).await?;
         // Other text may be anything, also a phone number.
-        let is_node = nodes::named(&self.router()?.placement(), &request.node).is_ok();
+        let is_node = nodes::resolve_node(&self.router()?.placement(), &request.node).is_ok();
         if is_node && !request.dry_run {
-            let what = format!("{} {}", request.node, request.state().as_str_name());
-            self.note(Action::SetStanding, None, &what).await?;
+            let description = format!("{} {}", request.node, request.state().as_str_name());
+            self.audit(Action::SetNodeState, None, &description).await?;
         }
-        let response = nodes::set_standing(self.router()?, &request).await?;
+        let response = nodes::set_node_state(self.router()?, &request).await?;
         Ok(Response::new(response))
     }
 
@@ -331,9 +338,9 @@ impl Admin for AdminService {
         &self,
         request: Request<RecoverShardRequest>,
     ) -> Result<Response<RecoverShardResponse>, Status> {
-        let request = self.check(request).await?;
+        let request = self.authorize(request).await?;
         if !request.dry_run {
-            self.note(
+            self.audit(
                 Action::RecoverShard,
                 None,
                 &ShardId(request.shard).to_string(),
@@ -348,13 +355,13 @@ impl Admin for AdminService {
         &self,
         request: Request<PauseMovesRequest>,
     ) -> Result<Response<PauseMovesResponse>, Status> {
-        let PauseMovesRequest { paused } = self.check(request).await?;
+        let PauseMovesRequest { paused } = self.authorize(request).await?;
         let action = if paused {
             Action::PauseMoves
         } else {
             Action::ResumeMoves
         };
-        self.note(action, None, "").await?;
+        self.audit(action, None, "").await?;
         let pause = command::Command::PauseMoves(storage::PauseMoves { paused });
         self.change_cluster(pause).await?;
         Ok(Response::new(PauseMovesResponse {}))
@@ -364,18 +371,20 @@ impl Admin for AdminService {
         &self,
         request: Request<FinishUpgradeRequest>,
     ) -> Result<Response<FinishUpgradeResponse>, Status> {
-        self.check(request).await?;
-        self.note(Action::FinishUpgrade, None, "").await?;
-        let placement = self.router()?.refresh_placement(STATUS_WITHIN).await;
+        self.authorize(request).await?;
+        self.audit(Action::FinishUpgrade, None, "").await?;
+        let placement = self.router()?.refresh_placement(STATUS_TIMEOUT).await;
         let placement =
-            placement.map_err(|error| status_of(&client_errors::from_router(&error)))?;
-        let level = match placement.levels().min() {
+            placement.map_err(|error| to_status(&client_errors::from_router(&error)))?;
+        let level = match placement.feature_levels().min() {
             Some(level) if level > placement.active_level => {
-                nodes::check_all_are_up(self.router()?, &placement).await?;
+                nodes::ensure_all_nodes_up(self.router()?, &placement).await?;
                 level
             }
             // If there is a higher one, the meta shard names the nodes that are behind.
-            _ => placement.levels().fold(placement.active_level, u32::max),
+            _ => placement
+                .feature_levels()
+                .fold(placement.active_level, u32::max),
         };
         let raise = storage::RaiseLevel {
             level,
@@ -394,14 +403,14 @@ impl Admin for AdminService {
     ) -> Result<Response<RotateTokenResponse>, Status> {
         let router = self.router()?;
         let old_hash = router.placement().admin_token_hash.clone().into();
-        self.check(request).await?;
-        self.note(Action::ChangeAdminToken, None, "").await?;
+        self.authorize(request).await?;
+        self.audit(Action::ChangeAdminToken, None, "").await?;
         let token = AdminToken::from_random(rand::random()).reveal();
         let change = storage::RotateAdminToken { old_hash, token };
         self.change_cluster(command::Command::RotateAdminToken(change))
             .await?;
         // Without an answer, this node learns of the change within seconds, as all others do.
-        drop(router.refresh_placement(REFRESH_WITHIN).await);
+        drop(router.refresh_placement(REFRESH_TIMEOUT).await);
         Ok(Response::new(RotateTokenResponse {}))
     }
 
@@ -409,32 +418,32 @@ impl Admin for AdminService {
         &self,
         request: Request<BeginBackupRequest>,
     ) -> Result<Response<BackupSnapshot>, Status> {
-        self.check(request).await?;
-        self.note(Action::Backup, None, "").await?;
-        let cut = backup::cut(self.router()?).await;
-        Ok(Response::new(cut.map_err(|error| status_of(&error))?))
+        self.authorize(request).await?;
+        self.audit(Action::Backup, None, "").await?;
+        let snapshot = backup::take_snapshot(self.router()?).await;
+        Ok(Response::new(snapshot.map_err(|error| to_status(&error))?))
     }
 
-    type ReadBackupStream = Answered<BackupChunk>;
+    type ReadBackupStream = ResponseStream<BackupChunk>;
 
     async fn read_backup(
         &self,
         request: Request<ReadBackupRequest>,
     ) -> Result<Response<Self::ReadBackupStream>, Status> {
-        let (request, permit) = self.check_for_stream(request).await?;
+        let (request, permit) = self.authorize_stream(request).await?;
         let router = Arc::clone(self.router()?);
-        let chunks = match (request.part, self.gate.media()) {
-            (Some(Part::Shard(shard)), _) => backup::shard(router, &shard),
+        let chunks = match (request.part, self.services.media()) {
+            (Some(Part::Shard(shard)), _) => backup::stream_shard(router, &shard),
             (Some(Part::File(file)), Some(media)) => {
-                backup::file(router, Arc::clone(media), &file).await
+                backup::stream_file(router, Arc::clone(media), &file).await
             }
-            _ => return Err(invalid("the request names no part")),
+            _ => return Err(invalid_argument("the request names no part")),
         };
         let chunks = chunks
-            .map_err(|error| status_of(&error))?
+            .map_err(|error| to_status(&error))?
             .map(|chunk| match chunk {
                 Ok(bytes) => Ok(BackupChunk { bytes }),
-                Err(error) => Err(status_of(&error)),
+                Err(error) => Err(to_status(&error)),
             });
         Ok(permit.guard(chunks))
     }
@@ -443,29 +452,29 @@ impl Admin for AdminService {
         &self,
         request: Request<FinishBackupRequest>,
     ) -> Result<Response<FinishBackupResponse>, Status> {
-        let backup_ms = self.check(request).await?.time_ms;
-        let note = command::Command::RecordBackup(storage::RecordBackup { backup_ms });
-        self.change_cluster(note).await?;
+        let backup_ms = self.authorize(request).await?.time_ms;
+        let record = command::Command::RecordBackup(storage::RecordBackup { backup_ms });
+        self.change_cluster(record).await?;
         Ok(Response::new(FinishBackupResponse {}))
     }
 }
 
 fn parse_user(text: &str) -> Result<UserId, Status> {
-    UserId::parse(text).map_err(invalid)
+    UserId::parse(text).map_err(invalid_argument)
 }
 
-fn invalid(error: impl Display) -> Status {
-    status_of(&client_errors::last(Code::Invalid, &error.to_string()))
+fn invalid_argument(error: impl Display) -> Status {
+    to_status(&client_errors::permanent(Code::Invalid, &error.to_string()))
 }
 
-fn rejected(outcome: Option<outcome::Outcome>) -> Status {
+fn outcome_error(outcome: Option<outcome::Outcome>) -> Status {
     match outcome {
-        Some(outcome::Outcome::Rejected(error)) => status_of(&error),
-        _ => mismatch(),
+        Some(outcome::Outcome::Rejected(error)) => to_status(&error),
+        _ => unexpected_response(),
     }
 }
 
-fn mismatch() -> Status {
+fn unexpected_response() -> Status {
     let message = "a node answered something else than it was asked";
-    status_of(&client_errors::last(Code::Internal, message))
+    to_status(&client_errors::permanent(Code::Internal, message))
 }

@@ -6,9 +6,9 @@ use futures::future::join_all;
 use roost_base::failure_detector::REPORT_AGE_MAX;
 use roost_base::types::NodeId;
 use roost_cluster::context::Placement;
-use roost_cluster::controller::join_requests::change;
-use roost_cluster::controller::loss_analysis::losses;
-use roost_cluster::controller::rebalance::Survey;
+use roost_cluster::controller::join_requests::propose_change;
+use roost_cluster::controller::loss_analysis::analyze_loss;
+use roost_cluster::controller::rebalance::ClusterView;
 use roost_cluster::router::{Router, client_errors};
 use roost_proto::admin::{SetNodeStateRequest, SetNodeStateResponse, ShardLoss};
 use roost_proto::storage::{NodeState, SetNodeState, command};
@@ -16,31 +16,38 @@ use roost_proto::v1::Code;
 use roost_state::placement::planner;
 use tonic::Status;
 
-use super::{Answers, STATUS_WITHIN, WITHIN, invalid};
-use crate::edge::status_of;
+use super::{NodeStatuses, REQUEST_TIMEOUT, STATUS_TIMEOUT, invalid_argument};
+use crate::edge::to_status;
 
 /// Pause between two attempts to reach a node.
-const PROBE_PAUSE: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Changes what a node is used for, if that is possible now.
-pub(super) async fn set_standing(
+pub(super) async fn set_node_state(
     router: &Router,
     request: &SetNodeStateRequest,
 ) -> Result<SetNodeStateResponse, Status> {
     if request.dry_run {
         return dry_run(router, &request.node).await;
     }
-    let placement = router.refresh_placement(WITHIN).await;
-    let placement = placement.map_err(|error| status_of(&client_errors::from_router(&error)))?;
-    let node = named(&placement, &request.node)?;
-    let reject = |why: &str| Err(status_of(&client_errors::last(Code::Forbidden, why)));
+    let placement = router.refresh_placement(REQUEST_TIMEOUT).await;
+    let placement = placement.map_err(|error| to_status(&client_errors::from_router(&error)))?;
+    let node = resolve_node(&placement, &request.node)?;
+    let reject = |reason: &str| {
+        Err(to_status(&client_errors::permanent(
+            Code::Forbidden,
+            reason,
+        )))
+    };
     match request.state() {
         NodeState::Leaving => {
-            if let Some(why) = planner::obstacle(&Survey::new(router).situation(), node) {
-                return reject(&why);
+            if let Some(reason) =
+                planner::removal_blocker(&ClusterView::new(router).planner_input(), node)
+            {
+                return reject(&reason);
             }
         }
-        NodeState::Lost if answers(router, node).await => {
+        NodeState::Lost if is_reachable(router, node).await => {
             return reject("the node answers, so its disk is not lost; remove it without --lost");
         }
         _ => {}
@@ -50,8 +57,9 @@ pub(super) async fn set_standing(
         state: request.state,
         accepts_loss: false,
     };
-    let changed = change(router, command::Command::SetNodeState(set), WITHIN).await;
-    changed.map_err(|error| status_of(&error))?;
+    let changed =
+        propose_change(router, command::Command::SetNodeState(set), REQUEST_TIMEOUT).await;
+    changed.map_err(|error| to_status(&error))?;
     Ok(SetNodeStateResponse {
         node: node.to_string(),
         losses: Vec::new(),
@@ -61,10 +69,10 @@ pub(super) async fn set_standing(
 /// Tells what would be lost with the node's disk.
 async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, Status> {
     // The meta shard may have no majority.
-    let newest = router.refresh_placement(STATUS_WITHIN).await;
-    let placement = newest.unwrap_or_else(|_| router.placement());
-    let node = named(&placement, name)?;
-    let losses = losses(router, node, STATUS_WITHIN).await.into_iter();
+    let refreshed = router.refresh_placement(STATUS_TIMEOUT).await;
+    let placement = refreshed.unwrap_or_else(|_| router.placement());
+    let node = resolve_node(&placement, name)?;
+    let losses = analyze_loss(router, node, STATUS_TIMEOUT).await.into_iter();
     let losses = losses.map(|(shard, loss)| ShardLoss {
         shard: shard.0,
         loss: loss.to_string(),
@@ -76,28 +84,36 @@ async fn dry_run(router: &Router, name: &str) -> Result<SetNodeStateResponse, St
 }
 
 /// Why the replicas of a node that leaves or is lost cannot move now.
-pub(super) fn obstacle(placement: &Placement, survey: &Survey, node: NodeId) -> Option<String> {
-    let goes = matches!(
-        placement.standing(node),
+pub(super) fn blocked_reason(
+    placement: &Placement,
+    survey: &ClusterView,
+    node: NodeId,
+) -> Option<String> {
+    let is_departing = matches!(
+        placement.node_state(node),
         Some(NodeState::Leaving | NodeState::Lost)
     );
-    if goes && placement.moves_paused {
+    if is_departing && placement.moves_paused {
         return Some("moves are paused; see `roost shard resume-moves`".to_owned());
     }
-    goes.then(|| planner::obstacle(&survey.situation(), node))?
+    is_departing.then(|| planner::removal_blocker(&survey.planner_input(), node))?
 }
 
 /// What may hold up a node that leaves or is lost, apart from [`obstacle`]: other nodes that do not answer, and files of users that
 /// only this node may have.
-pub(super) fn waits_for(placement: &Placement, responses: &Answers, node: NodeId) -> String {
-    let state = placement.standing(node);
+pub(super) fn wait_reasons(
+    placement: &Placement,
+    responses: &NodeStatuses,
+    node: NodeId,
+) -> String {
+    let state = placement.node_state(node);
     if !matches!(state, Some(NodeState::Leaving | NodeState::Lost)) {
         return String::new();
     }
     let mut all_placed = placement
         .all_shards()
         .flat_map(|shard| placement.replicas(shard));
-    let has_replicas = all_placed.any(|(_, at)| *at == node);
+    let has_replicas = all_placed.any(|(_, host)| *host == node);
     let files = match responses.get(&node).and_then(Option::as_ref) {
         _ if has_replicas || state == Some(NodeState::Lost) => None,
         Some(status) => status
@@ -107,26 +123,33 @@ pub(super) fn waits_for(placement: &Placement, responses: &Answers, node: NodeId
             "it does not answer, and may have files of users that no other node has: start it again, or remove it with --lost",
         ),
     };
-    let is_silent = |other: &NodeId| {
-        let is_used = placement.standing(*other) != Some(NodeState::Lost);
+    let is_unreachable = |other: &NodeId| {
+        let is_used = placement.node_state(*other) != Some(NodeState::Lost);
         *other != node && is_used && responses.get(other).is_some_and(Option::is_none)
     };
     let others = placement.nodes().iter();
-    let silent = others.filter(|(id, _)| is_silent(id));
-    let silent = silent.map(|(_, other)| format!("{} does not answer", other.name));
-    let all: Vec<String> = files.map(str::to_owned).into_iter().chain(silent).collect();
-    all.join("; ")
+    let unreachable = others.filter(|(id, _)| is_unreachable(id));
+    let unreachable = unreachable.map(|(_, other)| format!("{} does not answer", other.name));
+    let reasons: Vec<String> = files
+        .map(str::to_owned)
+        .into_iter()
+        .chain(unreachable)
+        .collect();
+    reasons.join("; ")
 }
 
 /// Rejects the end of an upgrade while a node is down: it may need the old binary again.
-pub(super) async fn check_all_are_up(router: &Router, placement: &Placement) -> Result<(), Status> {
+pub(super) async fn ensure_all_nodes_up(
+    router: &Router,
+    placement: &Placement,
+) -> Result<(), Status> {
     let members = placement.nodes().iter();
     let members = members.filter(|(id, _)| !placement.has_left(**id));
     let probes = members.map(async |(id, node)| {
         // The link to a node that has just restarted may not be open yet.
-        let reached = tokio::time::timeout(STATUS_WITHIN, async {
-            while !router.replicas.answers(*id).await {
-                tokio::time::sleep(PROBE_PAUSE).await;
+        let reached = tokio::time::timeout(STATUS_TIMEOUT, async {
+            while !router.replicas.is_reachable(*id).await {
+                tokio::time::sleep(PROBE_INTERVAL).await;
             }
         });
         reached.await.is_err().then_some(node.name.as_str())
@@ -135,36 +158,42 @@ pub(super) async fn check_all_are_up(router: &Router, placement: &Placement) -> 
     if down.is_empty() {
         return Ok(());
     }
-    let why = format!(
+    let reason = format!(
         "the feature level does not rise while a node is down: start {}, or remove a node that \
          never returns with `roost node remove --lost`",
         down.join(", ")
     );
-    Err(status_of(&client_errors::last(Code::Forbidden, &why)))
+    Err(to_status(&client_errors::permanent(
+        Code::Forbidden,
+        &reason,
+    )))
 }
 
-async fn answers(router: &Router, node: NodeId) -> bool {
-    node == router.context.me
-        || router.replicas.vitals.silence(node) < REPORT_AGE_MAX
-        || router.replicas.answers(node).await
+async fn is_reachable(router: &Router, node: NodeId) -> bool {
+    node == router.context.node_id
+        || router.replicas.peer_health.silence(node) < REPORT_AGE_MAX
+        || router.replicas.is_reachable(node).await
 }
 
 /// The node with this name or id.
-pub(super) fn named(placement: &Placement, name: &str) -> Result<NodeId, Status> {
+pub(super) fn resolve_node(placement: &Placement, name: &str) -> Result<NodeId, Status> {
     let nodes = placement.nodes();
-    let named = nodes
+    let candidates = nodes
         .iter()
         .filter(|(id, node)| node.name == name || id.to_string() == name);
-    let named: Vec<NodeId> = named.map(|(id, _)| *id).collect();
-    match named.as_slice() {
+    let candidates: Vec<NodeId> = candidates.map(|(id, _)| *id).collect();
+    match candidates.as_slice() {
         [node] => Ok(*node),
         [] => {
-            let why = format!("the cluster has no node {name}; see `roost node list`");
-            Err(status_of(&client_errors::last(Code::NotFound, &why)))
+            let reason = format!("the cluster has no node {name}; see `roost node list`");
+            Err(to_status(&client_errors::permanent(
+                Code::NotFound,
+                &reason,
+            )))
         }
-        _ => Err(invalid(format!(
+        _ => Err(invalid_argument(format!(
             "{} nodes have the name {name}; use the id of one",
-            named.len()
+            candidates.len()
         ))),
     }
 }

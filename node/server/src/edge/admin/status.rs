@@ -2,31 +2,33 @@
 
 use roost_base::types::{NodeId, ShardId};
 use roost_cluster::context::Placement;
-use roost_cluster::controller::rebalance::Survey;
+use roost_cluster::controller::rebalance::ClusterView;
 use roost_cluster::peer::Lane;
 use roost_cluster::router::Router;
 use roost_proto::admin::{Node, Queues, Replica, Shard, StatusResponse};
 use roost_proto::peer::{self, request, response};
-use roost_state::meta::RAISE_AFTER_MS;
+use roost_state::meta::AUTO_RAISE_DELAY_MS;
 
-use super::{Answers, STATUS_WITHIN, nodes};
+use super::{NodeStatuses, STATUS_TIMEOUT, nodes};
 
-pub(super) async fn of(router: &Router) -> StatusResponse {
+pub(super) async fn cluster_status(router: &Router) -> StatusResponse {
     // Without a majority of the meta shard, the status shows what this node knows.
-    let newest = router.refresh_placement(STATUS_WITHIN).await;
-    let placement = newest.unwrap_or_else(|_| router.placement());
-    let asked = placement.nodes().keys().map(|node| async {
-        let ask = peer::Request {
+    let refreshed = router.refresh_placement(STATUS_TIMEOUT).await;
+    let placement = refreshed.unwrap_or_else(|_| router.placement());
+    let calls = placement.nodes().keys().map(|node| async {
+        let status_request = peer::Request {
             request: Some(request::Request::Status(peer::StatusRequest {})),
         };
-        let response = router.peers.call(*node, Lane::Control, STATUS_WITHIN, ask);
+        let response = router
+            .peers
+            .call(*node, Lane::Control, STATUS_TIMEOUT, status_request);
         match response.await.map(|response| response.response) {
             Ok(Some(response::Response::Status(status))) => (*node, Some(status)),
             _ => (*node, None),
         }
     });
-    let responses: Answers = futures::future::join_all(asked).await.into_iter().collect();
-    let survey = Survey::new(router);
+    let responses: NodeStatuses = futures::future::join_all(calls).await.into_iter().collect();
+    let survey = ClusterView::new(router);
     let nodes = placement.nodes().iter().map(|(id, node)| Node {
         id: id.to_string(),
         name: node.name.clone(),
@@ -37,9 +39,9 @@ pub(super) async fn of(router: &Router) -> StatusResponse {
         load: responses[id].as_ref().and_then(|status| status.load),
         version: node.version.clone(),
         zone: node.zone.clone(),
-        state: placement.standing(*id).unwrap_or_default().into(),
-        blocked_reason: nodes::obstacle(&placement, &survey, *id).unwrap_or_default(),
-        waits_for: nodes::waits_for(&placement, &responses, *id),
+        state: placement.node_state(*id).unwrap_or_default().into(),
+        blocked_reason: nodes::blocked_reason(&placement, &survey, *id).unwrap_or_default(),
+        waits_for: nodes::wait_reasons(&placement, &responses, *id),
     });
     let mut nodes: Vec<Node> = nodes.collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -51,7 +53,7 @@ pub(super) async fn of(router: &Router) -> StatusResponse {
             .all_shards()
             .map(|shard| shard_status(&placement, shard, &responses))
             .collect(),
-        queues: Some(queues(&responses)),
+        queues: Some(queue_totals(&responses)),
         warnings: responses
             .into_values()
             .flatten()
@@ -63,14 +65,14 @@ pub(super) async fn of(router: &Router) -> StatusResponse {
         active_level: placement.active_level,
         auto_upgrade_ms: match placement.upgraded_ms {
             0 => 0,
-            since_ms => since_ms + RAISE_AFTER_MS,
+            since_ms => since_ms + AUTO_RAISE_DELAY_MS,
         },
         backup_ms: placement.backup_ms,
-        restores: placement.restorations.clone(),
+        restores: placement.restores.clone(),
     }
 }
 
-fn leaders(responses: &Answers) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {
+fn leaders(responses: &NodeStatuses) -> impl Iterator<Item = (NodeId, &peer::ReplicaStatus)> {
     responses.iter().flat_map(|(node, status)| {
         let replicas = status.iter().flat_map(|status| &status.replicas);
         replicas
@@ -79,14 +81,14 @@ fn leaders(responses: &Answers) -> impl Iterator<Item = (NodeId, &peer::ReplicaS
     })
 }
 
-fn shard_status(placement: &Placement, shard: ShardId, responses: &Answers) -> Shard {
+fn shard_status(placement: &Placement, shard: ShardId, responses: &NodeStatuses) -> Shard {
     // After a partition two replicas may claim to lead. The one with the higher term is right.
     let leader = leaders(responses)
         .filter(|(_, replica)| replica.shard == shard.0)
         .max_by_key(|(_, replica)| replica.term);
     let last_log = leader.map_or(0, |(_, replica)| replica.last_log);
     let replicas = placement.replicas(shard).iter().map(|(id, node)| {
-        let known = responses
+        let reported = responses
             .get(node)
             .and_then(Option::as_ref)
             .and_then(|status| {
@@ -97,10 +99,11 @@ fn shard_status(placement: &Placement, shard: ShardId, responses: &Answers) -> S
             });
         Replica {
             node: node.to_string(),
-            role: known.map_or_else(|| "unreachable".to_owned(), |replica| replica.role.clone()),
-            lag_entries: known.map_or(last_log, |replica| last_log.saturating_sub(replica.applied)),
+            role: reported.map_or_else(|| "unreachable".to_owned(), |replica| replica.role.clone()),
+            lag_entries: reported
+                .map_or(last_log, |replica| last_log.saturating_sub(replica.applied)),
             replica: id.0,
-            snapshot_bytes: known.and_then(|replica| replica.snapshot_bytes),
+            snapshot_bytes: reported.and_then(|replica| replica.snapshot_bytes),
         }
     });
     Shard {
@@ -112,7 +115,7 @@ fn shard_status(placement: &Placement, shard: ShardId, responses: &Answers) -> S
     }
 }
 
-fn queues(responses: &Answers) -> Queues {
+fn queue_totals(responses: &NodeStatuses) -> Queues {
     let mut queues = Queues::default();
     for (_, replica) in leaders(responses) {
         queues.entries += replica.queued_entries;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a foreign node is reported after the last contact with it.
-const REPORT_FOR: Duration = Duration::from_secs(30);
+const CONTACT_TTL: Duration = Duration::from_secs(30);
 /// Number of nodes of other clusters that a warning lists. Further ones are left out.
 const FOREIGN_NODES_MAX: usize = 16;
 
@@ -20,7 +20,7 @@ pub(super) struct ForeignNodes(BTreeMap<String, Contact>);
 struct Contact {
     /// `None` if the node rejects this cluster's tokens.
     cluster_id: Option<String>,
-    at: Instant,
+    last_seen: Instant,
 }
 
 impl ForeignNodes {
@@ -31,7 +31,7 @@ impl ForeignNodes {
         }
         let contact = Contact {
             cluster_id: cluster_id.map(str::to_owned),
-            at: Instant::now(),
+            last_seen: Instant::now(),
         };
         self.0.insert(address.to_owned(), contact).is_none()
     }
@@ -39,7 +39,7 @@ impl ForeignNodes {
     /// Drops old contacts, and returns a warning about the remaining ones.
     pub(super) fn warning(&mut self) -> Option<String> {
         self.0
-            .retain(|_, contact| contact.at.elapsed() < REPORT_FOR);
+            .retain(|_, contact| contact.last_seen.elapsed() < CONTACT_TTL);
         let describe = |(address, contact): (&String, &Contact)| match &contact.cluster_id {
             Some(id) => format!("{address} (cluster {id})"),
             None => format!("{address} (different cluster.tokens)"),
@@ -61,14 +61,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_warning_ends_when_the_other_cluster_is_gone() {
+    async fn warning_expires_after_last_contact() {
         let mut foreign = ForeignNodes::default();
         assert!(foreign.record("b:7500", Some("old")));
-        tokio::time::advance(REPORT_FOR / 2).await;
+        tokio::time::advance(CONTACT_TTL / 2).await;
         assert!(!foreign.record("b:7500", Some("old")), "logged only once");
-        tokio::time::advance(REPORT_FOR / 2).await;
+        tokio::time::advance(CONTACT_TTL / 2).await;
         assert!(foreign.warning().is_some());
-        tokio::time::advance(REPORT_FOR).await;
+        tokio::time::advance(CONTACT_TTL).await;
         assert_eq!(foreign.warning(), None);
     }
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use anyhow::bail;
 use roost_base::auth::AdminToken;
 use roost_base::{config, versions};
-use roost_cluster::peer::grpc::FoundingError;
+use roost_cluster::peer::grpc::ConnectError;
 use roost_proto::peer::Introduction;
 use roost_proto::storage::{ClusterState, NodeRecord, Plan};
 
 /// The decision after one round.
-pub(super) enum Round {
+pub(super) enum Decision {
     /// Join a cluster that knows this node.
-    Join(Box<Joined>),
+    Join(Box<JoinInfo>),
     /// Create the cluster: all nodes are empty and have the same settings, and this node is the first.
     Create(Vec<NodeRecord>),
     /// Wait, for this reason.
@@ -20,7 +20,7 @@ pub(super) enum Round {
 }
 
 /// What a node of the cluster tells a new one.
-pub(super) struct Joined {
+pub(super) struct JoinInfo {
     /// The plan that the cluster was created with.
     pub(super) plan: Plan,
     /// Its state now.
@@ -33,89 +33,93 @@ pub(super) struct Joined {
 ///
 /// # Errors
 /// Settings that can never match, a copied data directory, or another cluster than the one that this node belonged to.
-pub(super) fn judge(
-    mine: &Introduction,
-    responses: Vec<(String, Result<Introduction, FoundingError>)>,
-) -> anyhow::Result<Round> {
-    let answered = || {
+pub(super) fn decide(
+    local: &Introduction,
+    responses: Vec<(String, Result<Introduction, ConnectError>)>,
+) -> anyhow::Result<Decision> {
+    let successful = || {
         let responses = responses.iter();
         responses.filter_map(|(address, response)| Some((address, response.as_ref().ok()?)))
     };
-    for (address, response) in answered() {
-        check_copy(mine, address, response)?;
+    for (address, response) in successful() {
+        check_not_cloned(local, address, response)?;
         if let Err(reason) = check_versions(response) {
             return wait(format!("the node at {address}: {reason}"));
         }
     }
-    let members = answered().filter(|(_, response)| response.plan.is_some());
+    let members = successful().filter(|(_, response)| response.plan.is_some());
     // A node that does not know this one yet may answer beside one that does.
     if let Some((address, response)) =
         members.max_by_key(|(_, response)| response.cluster.is_some())
     {
-        return join(mine, address, response);
+        return join(local, address, response);
     }
-    let rejects = |response: &Result<_, _>| matches!(response, Err(FoundingError::Stranger { .. }));
-    if let Some((address, _)) = responses.iter().find(|(_, response)| rejects(response)) {
+    let is_token_mismatch =
+        |response: &Result<_, _>| matches!(response, Err(ConnectError::TokenMismatch { .. }));
+    if let Some((address, _)) = responses
+        .iter()
+        .find(|(_, response)| is_token_mismatch(response))
+    {
         return wait(format!(
             "the node at {address} has another token in cluster.tokens"
         ));
     }
-    if !mine.cluster_id.is_empty() {
+    if !local.cluster_id.is_empty() {
         return wait(format!(
             "rebuilding: no node of cluster.initial_nodes that knows cluster {} answers. Start the other nodes. If \
              there is none, or all of them say this, no store is left in use: delete nothing, the stores set aside are kept, and see \"All \
              nodes are damaged\" in docs/RUNBOOK.md",
-            mine.cluster_id
+            local.cluster_id
         ));
     }
-    let own = mine.node.as_ref().map(|node| &node.peer_address);
-    if !own.is_some_and(|own| mine.initial_nodes.contains(own)) {
+    let own_address = local.node.as_ref().map(|node| &node.peer_address);
+    if !own_address.is_some_and(|own_address| local.initial_nodes.contains(own_address)) {
         return wait(
             "this node's address is not in cluster.initial_nodes, so it joins the cluster of those nodes; none of them \
              belongs to a cluster and answers",
         );
     }
-    let mut founders = responses;
-    founders.retain(|(address, _)| mine.initial_nodes.contains(address));
-    for (address, response) in &founders {
-        if let Err(reason) = check_founder(mine, response.as_ref().ok()) {
+    let mut initial_nodes = responses;
+    initial_nodes.retain(|(address, _)| local.initial_nodes.contains(address));
+    for (address, response) in &initial_nodes {
+        if let Err(reason) = check_bootstrap_node(local, response.as_ref().ok()) {
             return wait(format!("the node at {address} {reason}"));
         }
     }
     create(
-        mine,
-        founders
+        local,
+        initial_nodes
             .into_iter()
             .filter_map(|(_, response)| response.ok()?.node),
     )
 }
 
-fn wait(why: impl Into<String>) -> anyhow::Result<Round> {
-    Ok(Round::Wait(why.into()))
+fn wait(reason: impl Into<String>) -> anyhow::Result<Decision> {
+    Ok(Decision::Wait(reason.into()))
 }
 
 /// A cluster exists, and the node at `address` belongs to it.
-fn join(mine: &Introduction, address: &str, response: &Introduction) -> anyhow::Result<Round> {
+fn join(local: &Introduction, address: &str, response: &Introduction) -> anyhow::Result<Decision> {
     let Some(plan) = response.plan.clone() else {
         bail!("the node at {address} belongs to no cluster");
     };
-    let theirs = &plan.cluster_id;
-    if !mine.cluster_id.is_empty() && mine.cluster_id != *theirs {
+    let peer_cluster_id = &plan.cluster_id;
+    if !local.cluster_id.is_empty() && local.cluster_id != *peer_cluster_id {
         bail!(
-            "the node at {address} belongs to cluster {theirs}, and this one to {}",
-            mine.cluster_id
+            "the node at {address} belongs to cluster {peer_cluster_id}, and this one to {}",
+            local.cluster_id
         );
     }
-    check_member(response)?;
-    settings_of(mine).check_fixed(plan.shards, plan.replication_factor)?;
+    check_not_removed(response)?;
+    fixed_settings(local).check_immutable(plan.shards, plan.replication_factor)?;
     match &response.cluster {
-        Some(cluster) => Ok(Round::Join(Box::new(Joined {
+        Some(cluster) => Ok(Decision::Join(Box::new(JoinInfo {
             token: AdminToken::parse(&response.admin_token)?,
             cluster: cluster.clone(),
             plan,
         }))),
         None => wait(format!(
-            "the node joins cluster {theirs}: {}",
+            "the node joins cluster {peer_cluster_id}: {}",
             response.waits_for
         )),
     }
@@ -123,7 +127,7 @@ fn join(mine: &Introduction, address: &str, response: &Introduction) -> anyhow::
 
 /// # Errors
 /// This node has left the cluster of the node that gave this answer.
-pub(super) fn check_member(response: &Introduction) -> anyhow::Result<()> {
+pub(super) fn check_not_removed(response: &Introduction) -> anyhow::Result<()> {
     anyhow::ensure!(
         !response.has_left,
         "this node has left its cluster, or its disk counts as lost, so the cluster never admits it again; delete its data \
@@ -136,7 +140,10 @@ pub(super) fn check_member(response: &Introduction) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// What is in the way, as the rest of a sentence about that node.
-fn check_founder(mine: &Introduction, response: Option<&Introduction>) -> Result<(), String> {
+fn check_bootstrap_node(
+    local: &Introduction,
+    response: Option<&Introduction>,
+) -> Result<(), String> {
     let response = response.ok_or("does not answer")?;
     // The data directory of that node may be all that is left of its cluster.
     if !response.cluster_id.is_empty() {
@@ -145,8 +152,13 @@ fn check_founder(mine: &Introduction, response: Option<&Introduction>) -> Result
             response.cluster_id
         ));
     }
-    let settings = |of: &Introduction| (settings_of(of).founding(), of.initial_nodes.clone());
-    if settings(response) == settings(mine) {
+    let settings = |introduction: &Introduction| {
+        (
+            fixed_settings(introduction).bootstrap_params(),
+            introduction.initial_nodes.clone(),
+        )
+    };
+    if settings(response) == settings(local) {
         Ok(())
     } else {
         Err(
@@ -157,7 +169,7 @@ fn check_founder(mine: &Introduction, response: Option<&Introduction>) -> Result
 }
 
 /// The settings of a node that are fixed when a cluster is created.
-pub(super) fn settings_of(node: &Introduction) -> config::Cluster {
+pub(super) fn fixed_settings(node: &Introduction) -> config::Cluster {
     config::Cluster {
         shards: node.shards,
         replication_factor: node.replication_factor,
@@ -166,32 +178,35 @@ pub(super) fn settings_of(node: &Introduction) -> config::Cluster {
 }
 
 /// All nodes can create the cluster. The first one does.
-fn create(mine: &Introduction, nodes: impl Iterator<Item = NodeRecord>) -> anyhow::Result<Round> {
+fn create(
+    local: &Introduction,
+    nodes: impl Iterator<Item = NodeRecord>,
+) -> anyhow::Result<Decision> {
     let nodes: Vec<NodeRecord> = nodes.collect();
     let distinct: BTreeSet<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
     if distinct.len() < nodes.len() {
         return wait("two addresses in cluster.initial_nodes lead to the same node");
     }
     match nodes.first() {
-        Some(first) if first.id == id_of(mine) => Ok(Round::Create(nodes)),
+        Some(first) if first.id == node_id(local) => Ok(Decision::Create(nodes)),
         Some(first) => wait(format!("node {} creates the cluster", first.name)),
         None => bail!("cluster.initial_nodes names no node"),
     }
 }
 
-fn id_of(introduction: &Introduction) -> &str {
+fn node_id(introduction: &Introduction) -> &str {
     let node = introduction.node.as_ref();
     node.map_or("", |node| &node.id)
 }
 
 /// # Errors
 /// A copied data directory: the answer has this node's id, but is from another process.
-pub(super) fn check_copy(
-    mine: &Introduction,
+pub(super) fn check_not_cloned(
+    local: &Introduction,
     address: &str,
     response: &Introduction,
 ) -> anyhow::Result<()> {
-    if id_of(response) == id_of(mine) && response.instance != mine.instance {
+    if node_id(response) == node_id(local) && response.instance != local.instance {
         bail!(
             "the node at {address} runs on a copy of this data directory; each node needs its own"
         );

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use roost_base::config::Config;
-use roost_cluster::listener::{Bounds, Listener};
+use roost_cluster::listener::{Listener, ListenerLimits};
 use roost_cluster::peer::LinkLimits;
 use roost_cluster::peer::server::Server;
 use roost_proto::storage::Member;
@@ -10,22 +10,22 @@ use tempfile::TempDir;
 use super::super::{self as node, rebuild};
 use super::*;
 
-const LONG: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node that answers introductions, and has an empty disk at first.
 struct Node {
-    founding: Arc<Founding>,
+    bootstrap: Arc<Bootstrap>,
     address: String,
     _dir: TempDir,
 }
 
 impl Node {
     fn start() -> Self {
-        let bounds = Bounds {
+        let limits = ListenerLimits {
             connections_max: 100,
-            first_request_within: LONG,
+            first_request_timeout: TIMEOUT,
         };
-        let listener = Listener::bind("peer", ([127, 0, 0, 1], 0).into(), bounds).unwrap();
+        let listener = Listener::bind("peer", ([127, 0, 0, 1], 0).into(), limits).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let mut config = Config {
             data_dir: dir.path().to_owned(),
@@ -33,34 +33,34 @@ impl Node {
         };
         config.listen.peer = listener.address().unwrap();
         config.cluster.tokens = vec!["a token".into()];
-        let founding = open(&config);
+        let bootstrap = open(&config);
         let server = Server::new(
-            Arc::clone(&founding) as Arc<_>,
+            Arc::clone(&bootstrap) as Arc<_>,
             LinkLimits::default(),
-            founding.context.shutdown.clone(),
+            bootstrap.context.shutdown.clone(),
         );
-        tokio::spawn(server.run(listener, Arc::clone(&founding.trust.server)));
+        tokio::spawn(server.run(listener, Arc::clone(&bootstrap.trust.server)));
         Self {
-            founding,
+            bootstrap,
             address: config.listen.peer.to_string(),
             _dir: dir,
         }
     }
 
     fn record(&self) -> NodeRecord {
-        self.founding.context.record.clone()
+        self.bootstrap.context.record.clone()
     }
 
     /// Introduces this node to another one.
-    async fn greet(&self, other: &Node) {
+    async fn announce_to(&self, other: &Node) {
         let address = BTreeSet::from([other.address.clone()]);
-        self.founding.greet_at(address).await.unwrap();
+        self.bootstrap.announce_to(address).await.unwrap();
     }
 }
 
-fn open(config: &Config) -> Arc<Founding> {
-    let (store, kept) = rebuild::open(config, 64).unwrap();
-    node::open(config, "test", store, kept, None).unwrap()
+fn open(config: &Config) -> Arc<Bootstrap> {
+    let (store, identity_file) = rebuild::open(config, 64).unwrap();
+    node::open(config, "test", store, identity_file, None).unwrap()
 }
 
 /// A state of the cluster with these nodes.
@@ -72,71 +72,76 @@ fn state(plan: &Plan, epoch: u64, nodes: &[&Node]) -> ClusterState {
     ClusterState {
         epoch,
         nodes: nodes.iter().map(member).collect(),
-        ..placement::founded(plan)
+        ..placement::initial_state(plan)
     }
 }
 
 /// Nodes of a cluster that lives may call only a moment after the founders' start.
 #[tokio::test]
-async fn founders_listen_for_a_cluster_before_they_create_one() {
+async fn bootstrap_nodes_listen_for_existing_cluster_before_creating_one() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = Config {
         data_dir: dir.path().to_owned(),
         ..Config::default()
     };
     config.listen.peer = ([10, 0, 0, 1], 7500).into();
-    let founding = open(&config);
-    assert!(founding.doubt(Duration::ZERO).is_some());
-    assert_eq!(founding.doubt(LISTEN_FOR), None);
+    let bootstrap = open(&config);
+    assert!(bootstrap.reason_to_defer_creation(Duration::ZERO).is_some());
+    assert_eq!(bootstrap.reason_to_defer_creation(DISCOVERY_WINDOW), None);
 }
 
 /// New nodes had replaced all founders. The founders' hosts started again with empty disks and their old settings, and created
 /// a second cluster with the same token.
 #[tokio::test]
-async fn a_founder_with_an_empty_disk_joins_the_cluster_that_looks_for_it() {
-    let (present, founder) = (Node::start(), Node::start());
-    let plan = present.founding.wait().await.unwrap();
-    let context = &present.founding.context;
-    context.learn(&state(&plan, 1, &[&present])).unwrap();
-    present.greet(&founder).await;
+async fn empty_bootstrap_node_joins_cluster_that_contacts_it() {
+    let (current, empty) = (Node::start(), Node::start());
+    let plan = current.bootstrap.wait_for_cluster().await.unwrap();
+    let context = &current.bootstrap.context;
+    context
+        .update_placement(&state(&plan, 1, &[&current]))
+        .unwrap();
+    current.announce_to(&empty).await;
 
-    let waiting = Arc::clone(&founder.founding);
-    let joined = tokio::spawn(async move { waiting.wait().await.unwrap() });
-    while context.newcomers.waiting().is_empty() {
-        tokio::time::sleep(ROUND).await;
+    let waiting = Arc::clone(&empty.bootstrap);
+    let joined = tokio::spawn(async move { waiting.wait_for_cluster().await.unwrap() });
+    while context.join_requests.pending().is_empty() {
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
-    let admitted = state(&plan, 2, &[&present, &founder]);
-    context.learn(&admitted).unwrap();
-    let joined = tokio::time::timeout(LONG, joined).await.unwrap();
+    let admitted = state(&plan, 2, &[&current, &empty]);
+    context.update_placement(&admitted).unwrap();
+    let joined = tokio::time::timeout(TIMEOUT, joined).await.unwrap();
     assert_eq!(joined.unwrap().cluster_id, plan.cluster_id);
 }
 
 /// A node was off while all nodes that it knew were replaced. It rejected the present ones, and never found its cluster again.
 #[tokio::test]
-async fn a_node_that_knows_only_past_nodes_learns_of_the_present_ones() {
-    let (away, past, present) = (Node::start(), Node::start(), Node::start());
-    let plan = away.founding.wait().await.unwrap();
-    let token = || AdminToken::read(&admin_token::path(&away.founding.context.config.data_dir));
-    let context = &away.founding.context;
-    context.learn(&state(&plan, 1, &[&away, &past])).unwrap();
-    let newest = state(&plan, 7, &[&away, &present]);
-    let adopted = present
-        .founding
-        .adopt(plan.clone(), Some(newest), token().unwrap());
+async fn stale_node_discovers_current_members() {
+    let (stale, former, current) = (Node::start(), Node::start(), Node::start());
+    let plan = stale.bootstrap.wait_for_cluster().await.unwrap();
+    let token = || AdminToken::read(&admin_token::path(&stale.bootstrap.context.config.data_dir));
+    let context = &stale.bootstrap.context;
+    context
+        .update_placement(&state(&plan, 1, &[&stale, &former]))
+        .unwrap();
+    let latest = state(&plan, 7, &[&stale, &current]);
+    let adopted = current
+        .bootstrap
+        .adopt(plan.clone(), Some(latest), token().unwrap());
     adopted.unwrap();
 
     let admits = || {
-        away.founding
-            .admit(&plan.cluster_id, present.founding.context.me)
+        stale
+            .bootstrap
+            .admit(&plan.cluster_id, current.bootstrap.context.node_id)
     };
     assert!(admits().is_err());
-    present.greet(&away).await;
-    let silent = away.founding.silent_addresses(&BTreeSet::new());
+    current.announce_to(&stale).await;
+    let targets = stale.bootstrap.addresses_to_probe(&BTreeSet::new());
     assert!(
-        silent.contains(&past.address) && silent.contains(&present.address),
-        "{silent:?}"
+        targets.contains(&former.address) && targets.contains(&current.address),
+        "{targets:?}"
     );
-    away.founding.greet_at(silent).await.unwrap();
+    stale.bootstrap.announce_to(targets).await.unwrap();
     assert_eq!(admits(), Ok(()));
     assert_eq!(context.placement().epoch, 7);
 }
@@ -145,13 +150,18 @@ async fn a_node_that_knows_only_past_nodes_learns_of_the_present_ones() {
 #[tokio::test]
 async fn nodes_of_different_clusters_warn_about_each_other() {
     let (restored, old, empty) = (Node::start(), Node::start(), Node::start());
-    let warnings = |node: &Node| node.founding.context.warnings().join("\n");
-    let restored_id = restored.founding.wait().await.unwrap().cluster_id;
-    let old_id = old.founding.wait().await.unwrap().cluster_id;
-    restored.greet(&empty).await;
+    let warnings = |node: &Node| node.bootstrap.context.warnings().join("\n");
+    let restored_id = restored
+        .bootstrap
+        .wait_for_cluster()
+        .await
+        .unwrap()
+        .cluster_id;
+    let old_id = old.bootstrap.wait_for_cluster().await.unwrap().cluster_id;
+    restored.announce_to(&empty).await;
     assert_eq!(warnings(&restored) + &warnings(&empty), "");
 
-    restored.greet(&old).await;
+    restored.announce_to(&old).await;
     for (node, other, id) in [(&restored, &old, old_id), (&old, &restored, restored_id)] {
         let expected = format!(
             "another cluster is running at {} (cluster {id})",

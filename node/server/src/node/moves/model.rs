@@ -16,7 +16,7 @@ use std::hash::{Hash as _, Hasher as _};
 
 use prost::Message as _;
 use roost_cluster::controller::rebalance;
-use roost_cluster::controller::rebalance::Survey;
+use roost_cluster::controller::rebalance::ClusterView;
 use roost_cluster::raft::Members;
 use roost_proto::storage::{
     CancelMove, ClusterState, Command, NodeRecord, NodeState, RecoverShard, ReplicaPlacement,
@@ -36,7 +36,7 @@ enum Data {
     /// Nothing yet.
     Empty,
     /// Every accepted message.
-    All,
+    Complete,
     /// Lost with the disk.
     Lost,
     /// Deleted, because the cluster no longer needed the replica.
@@ -45,18 +45,18 @@ enum Data {
 
 /// Faults that may still happen.
 #[derive(Clone, Copy, Debug, Hash)]
-struct Faults {
+struct FaultBudget {
     /// Lost disks.
-    disks: u8,
+    disk_losses: u8,
     /// Changes of what a node is used for.
-    orders: u8,
+    node_state_changes: u8,
 }
 
 /// What a shard's leader has read from the meta shard.
 #[derive(Clone, Debug, Hash)]
-struct Aim {
-    copies: Copies,
-    order: Option<Report>,
+struct MembershipTarget {
+    copies: DesiredReplicas,
+    report: Option<Report>,
 }
 
 /// What the leader reports when the members are right.
@@ -64,7 +64,7 @@ struct Aim {
 struct Report {
     from: u64,
     to: u64,
-    withdrawn: bool,
+    cancelled: bool,
     was_cancelled: bool,
 }
 
@@ -72,22 +72,22 @@ struct Report {
 struct World {
     cluster: ClusterState,
     /// The copy from which the meta shard may be recovered, once.
-    old: Option<ClusterState>,
+    stale_cluster: Option<ClusterState>,
     voters: BTreeSet<u64>,
     learners: BTreeSet<u64>,
     replicas: BTreeMap<u64, (NodeId, Data)>,
     /// Each node's store number; `None` while the node is dead.
     stores: BTreeMap<NodeId, Option<u64>>,
     /// Replicas that a node is about to delete.
-    doomed: BTreeSet<u64>,
-    aim: Option<Aim>,
+    pending_deletion: BTreeSet<u64>,
+    target: Option<MembershipTarget>,
     /// The report of a finished move, on its way to the meta shard.
     report: Option<Report>,
-    faults: Faults,
+    faults: FaultBudget,
     /// Nodes also delete replicas that are still on their way. The search must find that.
-    is_careless: bool,
+    deletes_early: bool,
     /// A new copy never takes the place of a dead one. The search must find that.
-    is_patient: bool,
+    waits_for_dead_learner: bool,
 }
 
 fn node(number: u8) -> NodeId {
@@ -99,13 +99,13 @@ fn voters(copies: &[(ReplicaId, NodeId)]) -> BTreeSet<u64> {
     voters.map(|(id, _)| id.0).collect()
 }
 
-fn numbers(ids: impl IntoIterator<Item = ReplicaId>) -> BTreeSet<u64> {
+fn raw_ids(ids: impl IntoIterator<Item = ReplicaId>) -> BTreeSet<u64> {
     ids.into_iter().map(|id| id.0).collect()
 }
 
 impl World {
     /// Nodes 1 to `nodes`. The first `holders` of them hold the shard, which should have three copies.
-    fn new(nodes: u8, holders: u8, faults: Faults) -> Self {
+    fn new(nodes: u8, holders: u8, faults: FaultBudget) -> Self {
         let record = |number| NodeRecord {
             id: node(number).to_string(),
             name: number.to_string(),
@@ -116,11 +116,12 @@ impl World {
             }),
             ..NodeRecord::default()
         };
-        let founders = (1..=holders).map(record).collect();
-        let plan = placement::plan("c".to_owned(), founders, 1, 3, bytes::Bytes::new()).unwrap();
+        let initial_nodes = (1..=holders).map(record).collect();
+        let plan =
+            placement::plan("c".to_owned(), initial_nodes, 1, 3, bytes::Bytes::new()).unwrap();
         let mut state = ClusterState {
             epoch: 1,
-            ..placement::founded(&plan)
+            ..placement::initial_state(&plan)
         };
         // The meta shard moves in the same way, so one shard is enough.
         state.placement.retain(|placed| placed.shard == SHARD.0);
@@ -131,17 +132,17 @@ impl World {
             replicas: placed
                 .replicas(SHARD)
                 .iter()
-                .map(|(id, at)| (id.0, (*at, Data::All)))
+                .map(|(id, host)| (id.0, (*host, Data::Complete)))
                 .collect(),
             stores: (1..=nodes).map(|number| (node(number), Some(1))).collect(),
-            doomed: BTreeSet::new(),
-            aim: None,
+            pending_deletion: BTreeSet::new(),
+            target: None,
             report: None,
             cluster: state,
-            old: None,
+            stale_cluster: None,
             faults,
-            is_careless: false,
-            is_patient: false,
+            deletes_early: false,
+            waits_for_dead_learner: false,
         };
         world.learners = world.replicas.keys().copied().collect();
         world.learners.retain(|id| !world.voters.contains(id));
@@ -166,66 +167,78 @@ impl World {
         let _ = meta::dispatch(&mut self.cluster, &command, 0);
     }
 
-    fn has(&self, id: u64, data: Data) -> bool {
-        self.replicas.get(&id).is_some_and(|known| known.1 == data)
+    fn has_data(&self, id: u64, data: Data) -> bool {
+        self.replicas.get(&id).is_some_and(|entry| entry.1 == data)
     }
 
     /// Whether a majority of these voters has all messages, and so can commit.
-    fn commits(&self, voters: &BTreeSet<u64>) -> bool {
-        let whole = voters.iter().filter(|id| self.has(**id, Data::All));
-        2 * whole.count() > voters.len()
+    fn can_commit(&self, voters: &BTreeSet<u64>) -> bool {
+        let complete = voters
+            .iter()
+            .filter(|id| self.has_data(**id, Data::Complete));
+        2 * complete.count() > voters.len()
     }
 
-    fn has_shape(&self, copies: &[(ReplicaId, NodeId)]) -> bool {
+    fn membership_matches(&self, copies: &[(ReplicaId, NodeId)]) -> bool {
         let members: BTreeSet<u64> = self.voters.union(&self.learners).copied().collect();
-        let wanted: BTreeSet<u64> = copies.iter().map(|(id, _)| id.0).collect();
-        members == wanted && self.voters == voters(copies)
+        let expected: BTreeSet<u64> = copies.iter().map(|(id, _)| id.0).collect();
+        members == expected && self.voters == voters(copies)
     }
 
-    fn survey(&self) -> Survey {
-        Survey::of(&self.placement(), |node| self.stores[&node].is_some())
+    fn survey(&self) -> ClusterView {
+        ClusterView::from_placement(&self.placement(), |node| self.stores[&node].is_some())
     }
 
     /// Nothing moves, and nothing has to.
-    fn is_calm(&self) -> bool {
+    fn is_quiescent(&self) -> bool {
         let survey = self.survey();
         let placement = self.placement();
         self.cluster.moves.is_empty()
-            && !placement.must_record(SHARD, self.leader())
-            && self.has_shape(placement.replicas(SHARD))
-            && planner::next_moves(&survey.situation()).is_empty()
+            && !placement.must_report_replicas(SHARD, self.leader())
+            && self.membership_matches(placement.replicas(SHARD))
+            && planner::next_moves(&survey.planner_input()).is_empty()
     }
 
     /// A text for the first broken invariant.
-    fn broken(&self) -> Option<String> {
-        let deleted = |id: &&u64| self.has(**id, Data::Deleted);
+    fn violated_invariant(&self) -> Option<String> {
+        let deleted = |id: &&u64| self.has_data(**id, Data::Deleted);
         if let Some(id) = self.voters.iter().find(deleted) {
             return Some(format!("replica {id} votes and was deleted"));
         }
-        (!self.commits(&self.voters)).then(|| "the messages have no majority".to_owned())
+        (!self.can_commit(&self.voters)).then(|| "the messages have no majority".to_owned())
     }
 
     /// Forgets what can have no effect any more, and numbers the replicas anew. Otherwise alike states would differ by their history.
-    fn normal(mut self) -> Self {
-        let orders = self.cluster.moves.iter();
-        let orders: Vec<(u64, u64)> = orders.map(|order| (order.from, order.to)).collect();
-        let is_current = |report: &Report| orders.contains(&(report.from, report.to));
+    fn canonicalize(mut self) -> Self {
+        let moves = self.cluster.moves.iter();
+        let moves: Vec<(u64, u64)> = moves
+            .map(|replica_move| (replica_move.from, replica_move.to))
+            .collect();
+        let is_current = |report: &Report| moves.contains(&(report.from, report.to));
         self.report = self.report.filter(is_current);
-        let old = self.old.iter().flat_map(|old| &old.placement);
+        let old = self.stale_cluster.iter().flat_map(|old| &old.placement);
         let placed = self.cluster.placement.iter().chain(old);
         let placed = placed.flat_map(|shard| &shard.replicas);
-        let aims = self.aim.iter().flat_map(|aim| &aim.copies.all);
-        let mut named: BTreeSet<u64> = placed.map(|known| known.replica).collect();
-        named.extend(aims.map(|(id, _)| id.0));
-        named.extend(orders.iter().flat_map(|(from, to)| [*from, *to]));
-        named.extend(self.voters.iter().chain(&self.learners));
-        let is_there = |data: &Data| matches!(data, Data::All | Data::Empty);
+        let aims = self
+            .target
+            .iter()
+            .flat_map(|target| &target.copies.replicas);
+        let mut referenced: BTreeSet<u64> = placed.map(|entry| entry.replica).collect();
+        referenced.extend(aims.map(|(id, _)| id.0));
+        referenced.extend(moves.iter().flat_map(|(from, to)| [*from, *to]));
+        referenced.extend(self.voters.iter().chain(&self.learners));
+        let is_live = |data: &Data| matches!(data, Data::Complete | Data::Empty);
         self.replicas
-            .retain(|id, (_, data)| named.contains(id) || is_there(data));
-        named.extend(self.replicas.keys());
+            .retain(|id, (_, data)| referenced.contains(id) || is_live(data));
+        referenced.extend(self.replicas.keys());
         // 0 stands for no replica.
-        named.insert(0);
-        let number = |id: u64| named.iter().position(|known| *known == id).unwrap_or(0) as u64;
+        referenced.insert(0);
+        let number = |id: u64| {
+            referenced
+                .iter()
+                .position(|entry| *entry == id)
+                .unwrap_or(0) as u64
+        };
         let renumbered = |report: Report| Report {
             from: number(report.from),
             to: number(report.to),
@@ -233,104 +246,113 @@ impl World {
         };
         let all = |ids: &BTreeSet<u64>| ids.iter().map(|id| number(*id)).collect();
         (self.voters, self.learners) = (all(&self.voters), all(&self.learners));
-        self.doomed = all(&self.doomed);
+        self.pending_deletion = all(&self.pending_deletion);
         let replicas = self.replicas.iter();
-        self.replicas = replicas.map(|(id, known)| (number(*id), *known)).collect();
-        let old = self.old.iter_mut().flat_map(|old| &mut old.placement);
+        self.replicas = replicas.map(|(id, entry)| (number(*id), *entry)).collect();
+        let old = self
+            .stale_cluster
+            .iter_mut()
+            .flat_map(|old| &mut old.placement);
         for placed in self.cluster.placement.iter_mut().chain(old) {
-            for known in &mut placed.replicas {
-                known.replica = number(known.replica);
+            for entry in &mut placed.replicas {
+                entry.replica = number(entry.replica);
             }
         }
-        for order in &mut self.cluster.moves {
-            (order.from, order.to) = (number(order.from), number(order.to));
+        for replica_move in &mut self.cluster.moves {
+            (replica_move.from, replica_move.to) =
+                (number(replica_move.from), number(replica_move.to));
         }
-        if let Some(aim) = &mut self.aim {
-            let copies = aim.copies.all.iter_mut().map(|(id, _)| id);
-            for id in copies.chain(&mut aim.copies.new) {
+        if let Some(target) = &mut self.target {
+            let copies = target.copies.replicas.iter_mut().map(|(id, _)| id);
+            for id in copies.chain(&mut target.copies.incoming) {
                 id.0 = number(id.0);
             }
-            aim.order = aim.order.map(renumbered);
+            target.report = target.report.map(renumbered);
         }
         self.report = self.report.map(renumbered);
-        self.cluster.next_replica = named.len() as u64;
+        self.cluster.next_replica = referenced.len() as u64;
         self.cluster.epoch = 1;
         self
     }
 
-    fn key(&self) -> u128 {
+    fn fingerprint(&self) -> u128 {
         let mut hasher = Xxh3::new();
         hasher.write(&self.cluster.encode_to_vec());
-        if let Some(old) = &self.old {
+        if let Some(old) = &self.stale_cluster {
             hasher.write(&old.encode_to_vec());
         }
         let parts = (&self.voters, &self.learners, &self.replicas, &self.stores);
         parts.hash(&mut hasher);
-        let parts = (&self.doomed, &self.aim, &self.report, &self.faults);
+        let parts = (
+            &self.pending_deletion,
+            &self.target,
+            &self.report,
+            &self.faults,
+        );
         parts.hash(&mut hasher);
         hasher.digest128()
     }
 
     /// Every state that one step leads to.
-    fn next(&self) -> Vec<World> {
+    fn successors(&self) -> Vec<World> {
         let mut next = Vec::new();
-        let mut step = |changed: &dyn Fn(&mut World)| {
+        let mut step = |action: &dyn Fn(&mut World)| {
             let mut world = self.clone();
-            changed(&mut world);
+            action(&mut world);
             next.push(world);
         };
-        step(&World::plan);
-        step(&World::lead);
-        step(&|world| world.aim = None);
+        step(&World::run_planner);
+        step(&World::step_leader);
+        step(&|world| world.target = None);
         step(&|world| world.report = None);
         step(&World::deliver_report);
-        for (id, known) in &self.replicas {
-            match known.1 {
-                Data::Empty if self.is_member(*id) && self.commits(&self.voters) => {
-                    step(&|world| world.put(*id, Data::All));
+        for (id, entry) in &self.replicas {
+            match entry.1 {
+                Data::Empty if self.is_member(*id) && self.can_commit(&self.voters) => {
+                    step(&|world| world.set_data(*id, Data::Complete));
                 }
-                _ if self.doomed.contains(id) => step(&|world| {
-                    world.doomed.remove(id);
-                    world.put(*id, Data::Deleted);
+                _ if self.pending_deletion.contains(id) => step(&|world| {
+                    world.pending_deletion.remove(id);
+                    world.set_data(*id, Data::Deleted);
                 }),
                 _ => {}
             }
         }
         for (node, store) in &self.stores {
             if let Some(store) = store {
-                step(&|world| world.open(*node, *store));
-                step(&|world| world.forget(*node));
-                step(&|world| world.replace(*node, *store));
+                step(&|world| world.open_replica(*node, *store));
+                step(&|world| world.retire_moved(*node));
+                step(&|world| world.request_replacement(*node, *store));
             }
         }
         next
     }
 
     /// Every state that one fault leads to.
-    fn faulty(&self) -> Vec<World> {
+    fn fault_successors(&self) -> Vec<World> {
         let mut next = Vec::new();
-        if self.old.is_some() {
+        if self.stale_cluster.is_some() {
             let mut world = self.clone();
-            world.cluster = world.old.take().unwrap();
+            world.cluster = world.stale_cluster.take().unwrap();
             meta::recover(&mut world.cluster);
             next.push(world);
         }
         for node in self.stores.keys() {
-            let state = self.placement().standing(*node);
+            let state = self.placement().node_state(*node);
             let to = match state {
                 Some(NodeState::Serving) => NodeState::Leaving,
                 _ => NodeState::Serving,
             };
-            if self.faults.orders > 0 && state != Some(NodeState::Lost) {
+            if self.faults.node_state_changes > 0 && state != Some(NodeState::Lost) {
                 let mut world = self.clone();
-                world.faults.orders -= 1;
-                world.set(*node, to);
+                world.faults.node_state_changes -= 1;
+                world.set_node_state(*node, to);
                 next.push(world);
             }
-            if self.faults.disks > 0 && !self.is_all_that_votes(*node) {
+            if self.faults.disk_losses > 0 && !self.hosts_essential_voter(*node) {
                 for returns in [true, false] {
                     let mut world = self.clone();
-                    world.faults.disks -= 1;
+                    world.faults.disk_losses -= 1;
                     world.lose_disk(*node, returns);
                     next.push(world);
                 }
@@ -340,27 +362,27 @@ impl World {
     }
 
     /// Whether the shard still has one or two voters, and one of them is on this node. No rule could save such a shard.
-    fn is_all_that_votes(&self, node: NodeId) -> bool {
+    fn hosts_essential_voter(&self, node: NodeId) -> bool {
         let mut voters = self.voters.iter();
-        self.voters.len() < 3 && voters.any(|id| self.home(*id) == node)
+        self.voters.len() < 3 && voters.any(|id| self.node_of(*id) == node)
     }
 
     /// The node of a replica; node 0 if the replica was never opened.
-    fn home(&self, id: u64) -> NodeId {
-        self.replicas.get(&id).map_or(node(0), |known| known.0)
+    fn node_of(&self, id: u64) -> NodeId {
+        self.replicas.get(&id).map_or(node(0), |entry| entry.0)
     }
 
     fn is_member(&self, id: u64) -> bool {
         self.voters.contains(&id) || self.learners.contains(&id)
     }
 
-    fn put(&mut self, id: u64, data: Data) {
-        if let Some(known) = self.replicas.get_mut(&id) {
-            known.1 = data;
+    fn set_data(&mut self, id: u64, data: Data) {
+        if let Some(entry) = self.replicas.get_mut(&id) {
+            entry.1 = data;
         }
     }
 
-    fn set(&mut self, node: NodeId, state: NodeState) {
+    fn set_node_state(&mut self, node: NodeId, state: NodeState) {
         self.apply(command::Command::SetNodeState(SetNodeState {
             node: node.to_string(),
             state: state.into(),
@@ -370,84 +392,90 @@ impl World {
 
     /// The node comes back with an empty store, or is dead for good, and the administrator says so.
     fn lose_disk(&mut self, node: NodeId, returns: bool) {
-        let here = self.replicas.iter().filter(|(_, known)| known.0 == node);
-        let held: Vec<u64> = here
-            .filter(|(_, known)| matches!(known.1, Data::All | Data::Empty))
+        let local = self.replicas.iter().filter(|(_, entry)| entry.0 == node);
+        let lost: Vec<u64> = local
+            .filter(|(_, entry)| matches!(entry.1, Data::Complete | Data::Empty))
             .map(|(id, _)| *id)
             .collect();
-        for id in held {
-            self.put(id, Data::Lost);
-            self.doomed.remove(&id);
+        for id in lost {
+            self.set_data(id, Data::Lost);
+            self.pending_deletion.remove(&id);
         }
         self.stores.insert(node, returns.then_some(2));
         if !returns {
-            self.set(node, NodeState::Lost);
+            self.set_node_state(node, NodeState::Lost);
         }
     }
 
     /// One order of the planner. See `controller::planning`.
-    fn plan(&mut self) {
+    fn run_planner(&mut self) {
         let survey = self.survey();
-        let situation = survey.situation();
-        if let Some(vain) = planner::next_withdrawals(&situation).first() {
-            let order = self.placement().move_of(vain.shard).cloned().unwrap();
+        let situation = survey.planner_input();
+        if let Some(obsolete) = planner::next_cancellations(&situation).first() {
+            let replica_move = self.placement().move_of(obsolete.shard).cloned().unwrap();
             let cancel = CancelMove {
-                shard: order.shard,
-                to: order.to,
+                shard: replica_move.shard,
+                to: replica_move.to,
             };
             self.apply(command::Command::CancelMove(cancel));
         } else if let Some((planned, reason)) = planner::next_moves(&situation).first() {
-            let start = rebalance::start(&self.placement(), planned, *reason).unwrap();
+            let start = rebalance::start_command(&self.placement(), planned, *reason).unwrap();
             self.apply(command::Command::StartMove(start));
         }
     }
 
     /// See [`Moves::ordered`].
-    fn open(&mut self, me: NodeId, store: u64) {
+    fn open_replica(&mut self, me: NodeId, store: u64) {
         let placement = self.placement();
-        let Some(order) = placement.move_of(SHARD) else {
+        let Some(replica_move) = placement.move_of(SHARD) else {
             return;
         };
-        let mut here = self.replicas.values().filter(|known| known.0 == me);
-        let is_free = here.all(|known| matches!(known.1, Data::Lost | Data::Deleted));
-        let is_mine = order.node == me.to_string() && order.store == store;
-        if is_mine && is_free && !order.cancelled && !self.replicas.contains_key(&order.to) {
-            self.replicas.insert(order.to, (me, Data::Empty));
+        let mut local = self.replicas.values().filter(|entry| entry.0 == me);
+        let is_free = local.all(|entry| matches!(entry.1, Data::Lost | Data::Deleted));
+        let is_mine = replica_move.node == me.to_string() && replica_move.store == store;
+        if is_mine
+            && is_free
+            && !replica_move.cancelled
+            && !self.replicas.contains_key(&replica_move.to)
+        {
+            self.replicas.insert(replica_move.to, (me, Data::Empty));
         }
     }
 
     /// See [`Moves::forget_moved`].
-    fn forget(&mut self, me: NodeId) {
+    fn retire_moved(&mut self, me: NodeId) {
         let placement = self.placement();
-        let is_useless = |(id, known): &(&u64, &(NodeId, Data))| {
-            let is_here = known.0 == me && matches!(known.1, Data::All | Data::Empty);
+        let is_unneeded = |(id, entry): &(&u64, &(NodeId, Data))| {
+            let is_local = entry.0 == me && matches!(entry.1, Data::Complete | Data::Empty);
             let mut placed = placement.replicas(SHARD).iter();
             let is_placed = placed.any(|(placed, _)| placed.0 == **id);
-            let is_needed = placement.needs(SHARD, ReplicaId(**id));
-            is_here && !is_placed && (self.is_careless || !is_needed)
+            let is_needed = placement.needs_replica(SHARD, ReplicaId(**id));
+            is_local && !is_placed && (self.deletes_early || !is_needed)
         };
-        let useless = self.replicas.iter().filter(is_useless);
-        self.doomed.extend(useless.map(|(id, _)| *id));
+        let unneeded = self.replicas.iter().filter(is_unneeded);
+        self.pending_deletion.extend(unneeded.map(|(id, _)| *id));
     }
 
     /// See [`Moves::replace`] and `rebuild::lost`.
-    fn replace(&mut self, me: NodeId, store: u64) {
+    fn request_replacement(&mut self, me: NodeId, store: u64) {
         let placement = self.placement();
-        let order = placement.move_of(SHARD);
+        let replica_move = placement.move_of(SHARD);
         let placed = placement.replicas(SHARD).iter();
-        let placed = placed.filter(|(_, at)| *at == me).map(|(id, _)| id.0);
-        let ordered = order
-            .filter(|order| order.node == me.to_string() && order.store != store)
-            .map(|order| order.to);
+        let placed = placed.filter(|(_, host)| *host == me).map(|(id, _)| id.0);
+        let incoming = replica_move
+            .filter(|replica_move| {
+                replica_move.node == me.to_string() && replica_move.store != store
+            })
+            .map(|replica_move| replica_move.to);
         let is_lost = |id: &u64| {
             self.replicas
                 .get(id)
-                .is_none_or(|known| known.1 == Data::Lost)
+                .is_none_or(|entry| entry.1 == Data::Lost)
         };
-        let Some(lost) = placed.chain(ordered).find(is_lost) else {
+        let Some(lost) = placed.chain(incoming).find(is_lost) else {
             return;
         };
-        if order.is_some_and(|known| known.to != lost || known.cancelled) {
+        if replica_move.is_some_and(|entry| entry.to != lost || entry.cancelled) {
             return;
         }
         self.apply(command::Command::StartMove(StartMove {
@@ -460,61 +488,71 @@ impl World {
     }
 
     /// The leader's next step: it reads the placement, or changes the members. See [`advance`].
-    fn lead(&mut self) {
-        if !self.commits(&self.voters) {
+    fn step_leader(&mut self) {
+        if !self.can_commit(&self.voters) {
             return;
         }
-        let Some(aim) = self.aim.take() else {
+        let Some(target) = self.target.take() else {
             let placement = self.placement();
-            if placement.must_record(SHARD, self.leader()) {
-                self.tell_replicas();
+            if placement.must_report_replicas(SHARD, self.leader()) {
+                self.report_replicas();
                 return;
             }
-            let order = placement.move_of(SHARD);
+            let replica_move = placement.move_of(SHARD);
             let members = self.voters.union(&self.learners);
-            let members = members.map(|id| (ReplicaId(*id), self.home(*id)));
+            let members = members.map(|id| (ReplicaId(*id), self.node_of(*id)));
             let voters: Vec<ReplicaId> = self.voters.iter().map(|id| ReplicaId(*id)).collect();
             let placed = placement.replicas(SHARD);
-            let (copies, withdrawn) = wanted(placed, order, &members.collect(), &voters);
-            let order = order.map(|order| Report {
-                from: order.from,
-                to: order.to,
-                withdrawn,
-                was_cancelled: order.cancelled,
+            let (copies, cancelled) =
+                target_copies(placed, replica_move, &members.collect(), &voters);
+            let replica_move = replica_move.map(|replica_move| Report {
+                from: replica_move.from,
+                to: replica_move.to,
+                cancelled,
+                was_cancelled: replica_move.cancelled,
             });
-            if order.is_some() || !self.has_shape(&copies.all) {
-                self.aim = Some(Aim { copies, order });
+            if replica_move.is_some() || !self.membership_matches(&copies.replicas) {
+                self.target = Some(MembershipTarget {
+                    copies,
+                    report: replica_move,
+                });
             }
             return;
         };
-        match self.members(&aim.copies).next_step(&aim.copies) {
-            Step::Add(new, _) => drop(self.learners.insert(new.0)),
-            Step::Await(late) => self.give_way(&aim, late),
-            Step::SetVoters(voters) => {
-                let voters = numbers(voters);
-                if self.commits(&voters) {
-                    let before = std::mem::replace(&mut self.voters, voters);
-                    self.learners.extend(before);
+        match self.members(&target.copies).next_step(&target.copies) {
+            MembershipStep::Add(new, _) => drop(self.learners.insert(new.0)),
+            MembershipStep::AwaitCatchUp(lagging) => self.replace_silent_learner(&target, lagging),
+            MembershipStep::SetVoters(voters) => {
+                let voters = raw_ids(voters);
+                if self.can_commit(&voters) {
+                    let previous = std::mem::replace(&mut self.voters, voters);
+                    self.learners.extend(previous);
                     self.learners.retain(|id| !self.voters.contains(id));
                 }
             }
-            Step::HandOver => unreachable!("a replica that stays leads, if there is one"),
-            Step::Remove(gone) => {
-                let gone = numbers(gone);
-                self.learners.retain(|id| !gone.contains(id));
+            MembershipStep::TransferLeader => {
+                unreachable!("a replica that stays leads, if there is one")
             }
-            Step::Done => self.report = aim.order.or(self.report),
+            MembershipStep::Remove(removed) => {
+                let removed = raw_ids(removed);
+                self.learners.retain(|id| !removed.contains(id));
+            }
+            MembershipStep::Done => self.report = target.report.or(self.report),
         }
     }
 
     /// Any replica that can lead.
     fn leader(&self) -> ReplicaId {
         let mut voters = self.voters.iter();
-        ReplicaId(*voters.find(|id| self.has(**id, Data::All)).unwrap())
+        ReplicaId(
+            *voters
+                .find(|id| self.has_data(**id, Data::Complete))
+                .unwrap(),
+        )
     }
 
     /// See [`super::members`]. Replicas that were never opened are left out, because only their nodes' orders say where they are.
-    fn tell_replicas(&mut self) {
+    fn report_replicas(&mut self) {
         let members = self.voters.union(&self.learners).copied();
         let mut members: Vec<u64> = members
             .filter(|id| self.replicas.contains_key(id))
@@ -522,7 +560,7 @@ impl World {
         members.sort_by_key(|id| (*id != self.leader().0, !self.voters.contains(id)));
         let replicas = members.into_iter().map(|replica| ReplicaPlacement {
             replica,
-            node: self.home(replica).to_string(),
+            node: self.node_of(replica).to_string(),
         });
         self.apply(command::Command::RecoverShard(RecoverShard {
             shard: SHARD.0,
@@ -530,33 +568,40 @@ impl World {
         }));
     }
 
-    fn members(&self, copies: &Copies) -> Members {
-        let wanted = voters(&copies.all);
-        let whole = |id: &&u64| self.has(**id, Data::All);
-        let fit = || self.voters.iter().filter(whole);
-        let leader = fit().find(|id| wanted.contains(id)).or(fit().next());
+    fn members(&self, copies: &DesiredReplicas) -> Members {
+        let expected = voters(&copies.replicas);
+        let complete = |id: &&u64| self.has_data(**id, Data::Complete);
+        let candidates = || self.voters.iter().filter(complete);
+        let leader = candidates()
+            .find(|id| expected.contains(id))
+            .or(candidates().next());
         let ids = |ids: &BTreeSet<u64>| ids.iter().map(|id| ReplicaId(*id)).collect();
         Members {
             leader: ReplicaId(*leader.unwrap()),
             all: ids(&self.voters.union(&self.learners).copied().collect()),
             voters: ids(&self.voters),
             is_changing: false,
-            near: ids(&self.learners.iter().filter(whole).copied().collect()),
+            caught_up: ids(&self.learners.iter().filter(complete).copied().collect()),
         }
     }
 
     /// See [`super::Aim::held_up_by`] and [`super::give_way`].
-    fn give_way(&mut self, aim: &Aim, late: ReplicaId) {
-        let mut orders = self.cluster.moves.iter();
-        let order = orders.find(|order| aim.copies.new == Some(ReplicaId(order.to)));
-        let is_held_up = |order: &&Move| order.from == 0 && order.to != late.0;
-        if let Some(order) = order.filter(is_held_up).filter(|_| !self.is_patient) {
+    fn replace_silent_learner(&mut self, target: &MembershipTarget, lagging: ReplicaId) {
+        let mut moves = self.cluster.moves.iter();
+        let replica_move =
+            moves.find(|replica_move| target.copies.incoming == Some(ReplicaId(replica_move.to)));
+        let is_blocked =
+            |replica_move: &&Move| replica_move.from == 0 && replica_move.to != lagging.0;
+        if let Some(replica_move) = replica_move
+            .filter(is_blocked)
+            .filter(|_| !self.waits_for_dead_learner)
+        {
             self.apply(command::Command::StartMove(StartMove {
                 shard: SHARD.0,
-                from: late.0,
-                node: order.node.clone(),
+                from: lagging.0,
+                node: replica_move.node.clone(),
                 reason: String::new(),
-                store: order.store,
+                store: replica_move.store,
             }));
         }
     }
@@ -567,7 +612,7 @@ impl World {
                 shard: SHARD.0,
                 from: report.from,
                 to: report.to,
-                cancelled: report.withdrawn,
+                cancelled: report.cancelled,
                 was_cancelled: report.was_cancelled,
             }));
         }
@@ -576,106 +621,109 @@ impl World {
 
 /// Visits every state. Returns their number.
 fn search(first: World) -> usize {
-    let mut worlds = vec![first.normal()];
-    let mut numbers: HashMap<u128, usize> = HashMap::from([(worlds[0].key(), 0)]);
+    let mut worlds = vec![first.canonicalize()];
+    let mut indexes: HashMap<u128, usize> = HashMap::from([(worlds[0].fingerprint(), 0)]);
     // For each state those that lead to it without a fault.
-    let mut before = vec![Vec::new()];
-    let mut calm = Vec::new();
-    let mut number = 0;
-    while let Some(world) = worlds.get(number).cloned() {
-        assert_eq!(world.broken(), None, "{world:#?}");
-        if world.is_calm() {
-            calm.push(number);
+    let mut predecessors = vec![Vec::new()];
+    let mut quiescent = Vec::new();
+    let mut current = 0;
+    while let Some(world) = worlds.get(current).cloned() {
+        assert_eq!(world.violated_invariant(), None, "{world:#?}");
+        if world.is_quiescent() {
+            quiescent.push(current);
         }
-        let steps = world.next().into_iter().map(|next| (next, true));
-        let faults = world.faulty().into_iter().map(|next| (next, false));
+        let steps = world.successors().into_iter().map(|next| (next, true));
+        let faults = world
+            .fault_successors()
+            .into_iter()
+            .map(|next| (next, false));
         for (next, is_step) in steps.chain(faults) {
-            let next = next.normal();
-            let at = *numbers.entry(next.key()).or_insert(worlds.len());
-            if at == worlds.len() {
-                before.push(Vec::new());
+            let next = next.canonicalize();
+            let index = *indexes.entry(next.fingerprint()).or_insert(worlds.len());
+            if index == worlds.len() {
+                predecessors.push(Vec::new());
                 worlds.push(next);
             }
-            if is_step && at != number {
-                before[at].push(number);
+            if is_step && index != current {
+                predecessors[index].push(current);
             }
         }
-        number += 1;
+        current += 1;
     }
-    let mut ends = vec![false; worlds.len()];
-    while let Some(at) = calm.pop() {
-        if !std::mem::replace(&mut ends[at], true) {
-            calm.extend(&before[at]);
+    let mut can_settle = vec![false; worlds.len()];
+    while let Some(index) = quiescent.pop() {
+        if !std::mem::replace(&mut can_settle[index], true) {
+            quiescent.extend(&predecessors[index]);
         }
     }
-    if let Some(stuck) = ends.iter().position(|ends| !ends) {
+    if let Some(stuck) = can_settle.iter().position(|can_settle| !can_settle) {
         panic!("the moves never end from here on: {:#?}", worlds[stuck]);
     }
     worlds.len()
 }
 
 #[test]
-fn a_shard_keeps_its_messages_while_nodes_leave_and_a_disk_is_lost() {
-    let faults = Faults {
-        disks: 1,
-        orders: 3,
+fn messages_survive_node_removal_and_disk_loss() {
+    let faults = FaultBudget {
+        disk_losses: 1,
+        node_state_changes: 3,
     };
     println!("{} states", search(World::new(4, 3, faults)));
 }
 
 #[test]
-fn a_single_copy_becomes_three_while_nodes_leave() {
-    let faults = Faults {
-        disks: 0,
-        orders: 3,
+fn single_replica_grows_to_three_while_nodes_leave() {
+    let faults = FaultBudget {
+        disk_losses: 0,
+        node_state_changes: 3,
     };
     println!("{} states", search(World::new(4, 1, faults)));
 }
 
 /// A second copy was lost while the third one was on its way, and the shard stayed at one voter for ever.
 #[test]
-fn a_single_copy_becomes_three_although_a_disk_is_lost() {
-    let faults = Faults {
-        disks: 1,
-        orders: 0,
+fn single_replica_grows_to_three_despite_disk_loss() {
+    let faults = FaultBudget {
+        disk_losses: 1,
+        node_state_changes: 0,
     };
     println!("{} states", search(World::new(4, 1, faults)));
 }
 
 /// The copy did not know the last moves, and nodes deleted replicas that had all messages.
 #[test]
-fn a_shard_keeps_its_messages_while_the_meta_shard_is_recovered_from_an_old_copy() {
-    let faults = Faults {
-        disks: 0,
-        orders: 0,
+fn messages_survive_meta_shard_recovery_from_stale_replica() {
+    let faults = FaultBudget {
+        disk_losses: 0,
+        node_state_changes: 0,
     };
     let mut world = World::new(3, 1, faults);
-    world.old = Some(world.cluster.clone());
+    world.stale_cluster = Some(world.cluster.clone());
     println!("{} states", search(world));
 }
 
 #[test]
 #[should_panic(expected = "the moves never end")]
-fn a_new_copy_that_waits_for_a_dead_one_is_found() {
-    let faults = Faults {
-        disks: 1,
-        orders: 0,
+fn detects_move_blocked_by_dead_learner() {
+    let faults = FaultBudget {
+        disk_losses: 1,
+        node_state_changes: 0,
     };
     search(World {
-        is_patient: true,
+        waits_for_dead_learner: true,
         ..World::new(3, 1, faults)
     });
 }
 
 #[test]
 #[should_panic(expected = "votes and was deleted")]
-fn a_replica_that_is_deleted_too_early_is_found() {
-    let faults = Faults {
-        disks: 0,
-        orders: 1,
+fn detects_premature_replica_deletion() {
+    let faults = FaultBudget {
+        disk_losses: 0,
+        node_state_changes: 1,
     };
     search(World {
-        is_careless: true,
+        deletes_early: true,
         ..World::new(4, 3, faults)
     });
 }

@@ -16,7 +16,7 @@ use std::{fs, io};
 use anyhow::{Context as _, bail};
 use roost_base::config::Config;
 use roost_base::failpoints;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_cluster::context::Placement;
 use roost_cluster::rocks::{Options, RocksStore, corruption};
@@ -29,7 +29,7 @@ use super::identity;
 
 /// Maximum number of stores set aside: the first one, and those that were damaged before its rebuild ended. Each may
 /// hold data that no other node has, so none is deleted to make room for the next.
-const ASIDE_MAX: usize = 4;
+const QUARANTINED_STORES_MAX: usize = 4;
 
 /// Opens the store of a data directory. Also returns the node's identity, if the node has belonged to a cluster. A damaged
 /// store is set aside and replaced by an empty one, if the node can be rebuilt.
@@ -40,14 +40,14 @@ pub(crate) fn open(
     config: &Config,
     open_files_max: usize,
 ) -> anyhow::Result<(Arc<dyn Store>, Option<IdentityFile>)> {
-    let kept = identity::read(&config.data_dir)?;
+    let identity_file = identity::read(&config.data_dir)?;
     let path = store_path(config);
     let options = store_options(config, open_files_max);
     let opened = RocksStore::open(&path, &options);
-    let damaged = opened.as_ref().err().and_then(|error| error.damage());
-    let store = match (&kept, damaged) {
-        (Some(kept), Some(reason)) => {
-            if !kept.is_replaceable {
+    let corruption_reason = opened.as_ref().err().and_then(|error| error.corruption());
+    let store = match (&identity_file, corruption_reason) {
+        (Some(identity_file), Some(reason)) => {
+            if !identity_file.is_replaceable {
                 bail!(
                     "the store in {} is damaged: {reason}. When this node last ran, some shards had no majority on other nodes, \
                      so the node does not replace the store, and nothing is changed. Repair the disk or restore the files. If the \
@@ -56,16 +56,18 @@ pub(crate) fn open(
                     path.display()
                 );
             }
-            let Some(aside) = asides(&config.data_dir).find(|aside| !aside.exists()) else {
+            let Some(quarantine) =
+                quarantine_paths(&config.data_dir).find(|quarantine| !quarantine.exists())
+            else {
                 bail!(
-                    "{reason}. {ASIDE_MAX} stores were set aside in {} before, and no rebuild has ended since. Check this \
+                    "{reason}. {QUARANTINED_STORES_MAX} stores were set aside in {} before, and no rebuild has ended since. Check this \
                      disk first. If roost status shows every shard served without this node, remove them and start again; \
                      else keep them",
                     config.data_dir.display()
                 );
             };
-            tracing::error!(reason, aside = %aside.display(), "the store is damaged; it is set aside and rebuilt");
-            corruption::set_aside(&path, &aside)?;
+            tracing::error!(reason, aside = %quarantine.display(), "the store is damaged; it is set aside and rebuilt");
+            corruption::set_aside(&path, &quarantine)?;
             RocksStore::open(&path, &options)
         }
         _ => opened,
@@ -73,27 +75,27 @@ pub(crate) fn open(
     let store: Arc<dyn Store> =
         Arc::new(store.with_context(|| format!("cannot open the store in {}", path.display()))?);
     // Also true after a crash between the rename of the old store and the new store's first row.
-    if let Some(kept) = &kept
+    if let Some(identity_file) = &identity_file
         && value::get::<NodeIdentity>(&*store, &Key::Identity)?.is_none()
     {
         tracing::error!(
-            node = kept.node,
-            cluster = kept.cluster_id,
+            node = identity_file.node,
+            cluster = identity_file.cluster_id,
             "the store is lost; the node is rebuilt"
         );
     }
-    Ok((store, kept))
+    Ok((store, identity_file))
 }
 
 /// Marks the store as damaged if the error is damage in the node's own rows, and returns whether it is. No single replica
 /// can be replaced to repair such rows, and every further start would fail. The next start rebuilds the node.
-pub(crate) fn condemn_if_damaged(config: &Config, error: &anyhow::Error) -> bool {
+pub(crate) fn mark_if_corrupt(config: &Config, error: &anyhow::Error) -> bool {
     let error = error.downcast_ref();
-    let damage = error.filter(|error| matches!(error, storage::Error::Corrupt { .. }));
-    if let Some(damage) = damage {
-        corruption::condemn(&store_path(config), &damage.to_string());
+    let corruption = error.filter(|error| matches!(error, storage::Error::Corrupt { .. }));
+    if let Some(corruption) = corruption {
+        corruption::mark_corrupt(&store_path(config), &corruption.to_string());
     }
-    damage.is_some()
+    corruption.is_some()
 }
 
 /// Bytes of write-ahead log. Beyond it, the oldest writes in memory are flushed to files, so that the log can be truncated. A
@@ -118,34 +120,36 @@ fn store_path(config: &Config) -> PathBuf {
 }
 
 /// The paths for stores that are set aside, in order of use.
-fn asides(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn quarantine_paths(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let name = |n| match n {
         1 => "store.damaged".to_owned(),
         n => format!("store.damaged-{n}"),
     };
-    (1..=ASIDE_MAX).map(move |n| data_dir.join(name(n)))
+    (1..=QUARANTINED_STORES_MAX).map(move |n| data_dir.join(name(n)))
 }
 
 /// The replicas that the cluster has placed on this node and that its disk does not know: they were in a former store.
 /// An order to replace a replica names the store that may open the new replica. An order for a former store may have
 /// been carried out there, so its new replica is lost too.
-pub(crate) fn lost(
+pub(crate) fn find_lost_replicas(
     me: NodeId,
     store_id: u64,
     placement: &Placement,
     locals: &[LocalReplica],
 ) -> Vec<LocalReplica> {
     // The founding plan lacks the replicas that were replaced since. Only the meta shard's placement counts.
-    if placement.epoch == 0 && !failpoints::on(Break::IdReused) {
+    if placement.epoch == 0 && !failpoints::on(Failpoint::IdReused) {
         return Vec::new();
     }
-    let placed = placed_here(me, placement).map(|(shard, id)| (shard.0, id.0));
-    let ordered = placement.moves().iter();
-    let ordered = ordered
-        .filter(|known| known.node == me.to_string() && known.store != store_id)
-        .map(|known| (known.shard, known.to));
+    let placed = assigned_replicas(me, placement).map(|(shard, id)| (shard.0, id.0));
+    let incoming = placement.moves().iter();
+    let incoming = incoming
+        .filter(|replica_move| {
+            replica_move.node == me.to_string() && replica_move.store != store_id
+        })
+        .map(|replica_move| (replica_move.shard, replica_move.to));
     placed
-        .chain(ordered)
+        .chain(incoming)
         .filter(|(_, id)| !locals.iter().any(|local| local.replica == *id))
         .map(|(shard, id)| super::local_replicas::lost(shard, id))
         .collect()
@@ -163,32 +167,32 @@ pub(crate) fn progress(
         );
     }
     let is_lost = |id: ReplicaId| {
-        let mut lost = locals
+        let mut lost_replicas = locals
             .iter()
             .filter(|local| local.state() == ReplicaState::Lost);
-        lost.any(|local| local.replica == id.0)
+        lost_replicas.any(|local| local.replica == id.0)
     };
-    let placed: Vec<_> = placed_here(me, placement).collect();
+    let placed: Vec<_> = assigned_replicas(me, placement).collect();
     let waiting = placed.iter().filter(|(_, id)| is_lost(*id)).count();
     (waiting > 0).then(|| {
-        let (renewed, all) = (placed.len() - waiting, placed.len());
-        format!("rebuilding: {renewed} of {all} replicas renewed")
+        let (replaced, total) = (placed.len() - waiting, placed.len());
+        format!("rebuilding: {replaced} of {total} replicas renewed")
     })
 }
 
 /// Whether any store is set aside.
-pub(crate) fn is_aside(data_dir: &Path) -> bool {
-    asides(data_dir).any(|aside| aside.exists())
+pub(crate) fn has_quarantined_store(data_dir: &Path) -> bool {
+    quarantine_paths(data_dir).any(|quarantine| quarantine.exists())
 }
 
 /// Deletes the stores that were set aside, once they are no longer needed. Returns true if there was any. Blocks.
 ///
 /// # Errors
 /// I/O errors. Another call continues the deletion.
-pub(crate) fn delete_aside(data_dir: &Path) -> io::Result<bool> {
+pub(crate) fn delete_quarantined_stores(data_dir: &Path) -> io::Result<bool> {
     let mut deleted = false;
-    for aside in asides(data_dir) {
-        match fs::remove_dir_all(aside) {
+    for quarantine in quarantine_paths(data_dir) {
+        match fs::remove_dir_all(quarantine) {
             Ok(()) => deleted = true,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -197,10 +201,14 @@ pub(crate) fn delete_aside(data_dir: &Path) -> io::Result<bool> {
     Ok(deleted)
 }
 
-fn placed_here(me: NodeId, placement: &Placement) -> impl Iterator<Item = (ShardId, ReplicaId)> {
+fn assigned_replicas(
+    me: NodeId,
+    placement: &Placement,
+) -> impl Iterator<Item = (ShardId, ReplicaId)> {
     placement.all_shards().flat_map(move |shard| {
-        let here = placement.replicas(shard).iter();
-        here.filter(move |(_, node)| *node == me)
+        let replicas = placement.replicas(shard).iter();
+        replicas
+            .filter(move |(_, node)| *node == me)
             .map(move |(id, _)| (shard, *id))
     })
 }

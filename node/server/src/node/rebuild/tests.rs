@@ -13,17 +13,17 @@ use roost_state::placement;
 use roost_state::storage::{Batch, Column};
 use tempfile::TempDir;
 
-use super::super::bootstrap::Founding;
+use super::super::bootstrap::Bootstrap;
 use super::super::local_replicas;
 use super::{super as node, *};
 
 const SHARDS: u32 = 4;
 const OPEN_FILES_MAX: usize = 64;
-const ASIDE: &str = "store.damaged";
+const QUARANTINE_DIR: &str = "store.damaged";
 
 /// The contents of all files in a directory, by relative path.
-fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
+fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
     let mut directories = vec![dir.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(&directory).unwrap() {
@@ -32,17 +32,17 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
                 directories.push(path)
             } else {
                 let name = path.strip_prefix(dir).unwrap().to_owned();
-                found.insert(name, fs::read(&path).unwrap());
+                files.insert(name, fs::read(&path).unwrap());
             }
         }
     }
-    found
+    files
 }
 
 /// A copy of the data directory, as a kill at this moment leaves it.
-fn crashed(dir: &Path) -> TempDir {
+fn crash_image(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
-    for name in contents(dir).into_keys() {
+    for name in read_files(dir).into_keys() {
         let to = copy.path().join(&name);
         fs::create_dir_all(to.parent().unwrap()).unwrap();
         fs::copy(dir.join(name), to).unwrap();
@@ -72,7 +72,7 @@ fn plan(me: NodeId) -> Plan {
     let record = |id: NodeId| NodeRecord {
         id: id.to_string(),
         name: id.to_string(),
-        ..roost_base::versions::announced(NodeRecord::default())
+        ..roost_base::versions::with_feature_levels(NodeRecord::default())
     };
     let nodes = ids.map(record).to_vec();
     let hash = token().hash().as_bytes().to_vec().into();
@@ -83,27 +83,30 @@ fn plan(me: NodeId) -> Plan {
 fn placement(plan: &Plan) -> Placement {
     let state = ClusterState {
         epoch: 1,
-        ..placement::founded(plan)
+        ..placement::initial_state(plan)
     };
     Placement::from_state(&state).unwrap()
 }
 
 /// Starts a node, up to the point where it has found its lost replicas.
-fn start(config: &Config, plan: &Plan) -> (Arc<dyn Store>, Arc<Founding>) {
-    let (store, kept) = open(config, OPEN_FILES_MAX).unwrap();
-    let founding = node::open(config, "test", Arc::clone(&store), kept, None).unwrap();
+fn start(config: &Config, plan: &Plan) -> (Arc<dyn Store>, Arc<Bootstrap>) {
+    let (store, identity_file) = open(config, OPEN_FILES_MAX).unwrap();
+    let bootstrap = node::open(config, "test", Arc::clone(&store), identity_file, None).unwrap();
     if value::get::<Plan>(&*store, &Key::Plan).unwrap().is_none() {
-        founding.adopt(plan.clone(), None, token()).unwrap();
+        bootstrap.adopt(plan.clone(), None, token()).unwrap();
     }
-    let (me, store_id) = (founding.context.me, founding.context.ages.opened().store);
+    let (me, store_id) = (
+        bootstrap.context.node_id,
+        bootstrap.context.sync_counts.at_open().store,
+    );
     let locals = local_replicas::all(&*store).unwrap();
-    let lost = lost(me, store_id, &placement(plan), &locals);
+    let lost = find_lost_replicas(me, store_id, &placement(plan), &locals);
     local_replicas::write(&*store, &lost).unwrap();
-    (store, founding)
+    (store, bootstrap)
 }
 
 /// A founded node whose store is damaged.
-struct Damaged {
+struct CorruptNode {
     dir: TempDir,
     me: NodeId,
     store_id: u64,
@@ -111,15 +114,19 @@ struct Damaged {
     files: BTreeMap<PathBuf, Vec<u8>>,
 }
 
-impl Damaged {
+impl CorruptNode {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
-        let (store, kept) = open(&config, OPEN_FILES_MAX).unwrap();
-        let founding = node::open(&config, "test", Arc::clone(&store), kept, None).unwrap();
-        let (me, store_id) = (founding.context.me, founding.context.ages.opened().store);
+        let (store, identity_file) = open(&config, OPEN_FILES_MAX).unwrap();
+        let bootstrap =
+            node::open(&config, "test", Arc::clone(&store), identity_file, None).unwrap();
+        let (me, store_id) = (
+            bootstrap.context.node_id,
+            bootstrap.context.sync_counts.at_open().store,
+        );
         let plan = plan(me);
-        founding.adopt(plan.clone(), None, token()).unwrap();
+        bootstrap.adopt(plan.clone(), None, token()).unwrap();
         let mut batch = Batch::default();
         batch.put(Column::State, "what only this node may have", "state");
         store.write(batch).unwrap();
@@ -128,10 +135,10 @@ impl Damaged {
             local_replicas::all(&*store).unwrap().len() as u32,
             SHARDS + 1
         );
-        drop((store, founding));
+        drop((store, bootstrap));
         let path = store_path(&config);
-        corruption::condemn(&path, "for a test");
-        let files = contents(&path);
+        corruption::mark_corrupt(&path, "for a test");
+        let files = read_files(&path);
         Self {
             dir,
             me,
@@ -142,24 +149,24 @@ impl Damaged {
     }
 
     /// Checks that the old store is complete, in its place or set aside, and that none of its replicas is opened again.
-    fn check(&self, data_dir: &Path, when: &str) {
+    fn check(&self, data_dir: &Path, label: &str) {
         let config = config(data_dir);
-        let (store, founding) = start(&config, &self.plan);
-        assert_eq!(founding.context.me, self.me, "{when}");
+        let (store, bootstrap) = start(&config, &self.plan);
+        assert_eq!(bootstrap.context.node_id, self.me, "{label}");
         assert_ne!(
-            founding.context.ages.opened().store,
+            bootstrap.context.sync_counts.at_open().store,
             self.store_id,
-            "{when}"
+            "{label}"
         );
         let locals = local_replicas::all(&*store).unwrap();
-        assert_eq!(locals.len() as u32, SHARDS + 1, "{when}");
+        assert_eq!(locals.len() as u32, SHARDS + 1, "{label}");
         for local in &locals {
-            assert_eq!(local.state(), ReplicaState::Lost, "{when}: {local:?}");
+            assert_eq!(local.state(), ReplicaState::Lost, "{label}: {local:?}");
         }
-        let aside = contents(&data_dir.join(ASIDE));
+        let quarantine = read_files(&data_dir.join(QUARANTINE_DIR));
         assert!(
-            aside == self.files,
-            "{when}: the store set aside is not whole"
+            quarantine == self.files,
+            "{label}: the store set aside is not whole"
         );
     }
 }
@@ -168,16 +175,16 @@ impl Damaged {
 /// undisturbed one: the same node, a new store, every replica lost, the old store complete. Method: a copy of the data
 /// directory after each step. The node starts twice from each copy.
 #[test]
-fn a_crash_at_any_step_of_setting_aside_ends_before_or_after_it() {
-    let damaged = Damaged::new();
+fn quarantine_survives_crash_at_any_step() {
+    let corrupt = CorruptNode::new();
     let images: Rc<RefCell<Vec<(&str, TempDir)>>> = Rc::default();
     images
         .borrow_mut()
-        .push(("before", crashed(damaged.dir.path())));
-    let (taken, dir) = (Rc::clone(&images), damaged.dir.path().to_owned());
-    let watcher = move |step| taken.borrow_mut().push((step, crashed(&dir)));
-    let config = config(damaged.dir.path());
-    let node = crash_points::watch(watcher, || start(&config, &damaged.plan));
+        .push(("before", crash_image(corrupt.dir.path())));
+    let (captured, dir) = (Rc::clone(&images), corrupt.dir.path().to_owned());
+    let watcher = move |step| captured.borrow_mut().push((step, crash_image(&dir)));
+    let config = config(corrupt.dir.path());
+    let node = crash_points::watch(watcher, || start(&config, &corrupt.plan));
     drop(node);
     let images = images.take();
     let steps: Vec<&str> = images.iter().map(|(step, _)| *step).collect();
@@ -191,79 +198,79 @@ fn a_crash_at_any_step_of_setting_aside_ends_before_or_after_it() {
         assert!(steps.contains(&step), "{step} is not among {steps:?}");
     }
     for (step, image) in &images {
-        damaged.check(image.path(), step);
-        damaged.check(image.path(), &format!("{step}, and once more"));
+        corrupt.check(image.path(), step);
+        corrupt.check(image.path(), &format!("{step}, and once more"));
     }
-    damaged.check(damaged.dir.path(), "undisturbed");
+    corrupt.check(corrupt.dir.path(), "undisturbed");
 }
 
 /// Goal: a damaged store is set aside only if other nodes can replace it, and the cluster as it is now decides that. It was once
 /// decided by the number of copies at the cluster's creation. Method: the only node of a cluster rejects to start with a damaged
 /// store. The damage is repaired, the cluster grows, and the next damaged store is set aside.
 #[tokio::test]
-async fn a_damaged_store_is_set_aside_once_others_can_replace_it() {
+async fn corrupt_store_is_quarantined_only_if_replaceable() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let start = || {
-        let (store, kept) = open(&config, OPEN_FILES_MAX).unwrap();
-        node::open(&config, "test", store, kept, None).unwrap()
+        let (store, identity_file) = open(&config, OPEN_FILES_MAX).unwrap();
+        node::open(&config, "test", store, identity_file, None).unwrap()
     };
-    let founding = start();
-    let me = founding.context.me;
+    let bootstrap = start();
+    let me = bootstrap.context.node_id;
     let grown = plan(me);
     let records = grown.nodes.iter().filter(|node| node.id == me.to_string());
     let hash = grown.admin_token_hash.clone();
     let alone = placement::plan("c".to_owned(), records.cloned().collect(), SHARDS, 3, hash);
-    founding.adopt(alone.unwrap(), None, token()).unwrap();
-    drop(founding);
-    corruption::condemn(&store_path(&config), "for a test");
-    let rejected = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
-    assert!(rejected.contains("nothing is changed"), "{rejected}");
+    bootstrap.adopt(alone.unwrap(), None, token()).unwrap();
+    drop(bootstrap);
+    corruption::mark_corrupt(&store_path(&config), "for a test");
+    let error = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
+    assert!(error.contains("nothing is changed"), "{error}");
     fs::remove_file(store_path(&config).join("DAMAGED")).unwrap();
 
-    let founding = start();
+    let bootstrap = start();
     let state = ClusterState {
         epoch: 1,
-        ..placement::founded(&grown)
+        ..placement::initial_state(&grown)
     };
-    founding.context.learn(&state).unwrap();
-    let is_noted = async {
+    bootstrap.context.update_placement(&state).unwrap();
+    let becomes_replaceable = async {
         while !identity::read(dir.path()).unwrap().unwrap().is_replaceable {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
     tokio::select! {
-        () = identity::follow(Arc::clone(&founding.context)) => {}
-        () = is_noted => {}
+        () = identity::keep_updated(Arc::clone(&bootstrap.context)) => {}
+        () = becomes_replaceable => {}
     }
-    drop(founding);
-    corruption::condemn(&store_path(&config), "for a test");
+    drop(bootstrap);
+    corruption::mark_corrupt(&store_path(&config), "for a test");
     drop(open(&config, OPEN_FILES_MAX).unwrap());
-    assert!(is_aside(dir.path()));
+    assert!(has_quarantined_store(dir.path()));
 }
 
 /// Goal: a crash during the deletion of the old store brings none of its data back. Method: the store set aside loses
 /// one file after the other. Each time the node starts, and then deletes the rest.
 #[test]
-fn a_crash_while_the_old_store_is_deleted_is_followed_by_its_deletion() {
-    let damaged = Damaged::new();
-    let config = config(damaged.dir.path());
-    drop(start(&config, &damaged.plan));
-    let aside = damaged.dir.path().join(ASIDE);
-    for name in damaged.files.keys() {
-        fs::remove_file(aside.join(name)).unwrap();
-        let image = crashed(damaged.dir.path());
+fn old_store_deletion_resumes_after_crash() {
+    let corrupt = CorruptNode::new();
+    let config = config(corrupt.dir.path());
+    drop(start(&config, &corrupt.plan));
+    let quarantine = corrupt.dir.path().join(QUARANTINE_DIR);
+    for name in corrupt.files.keys() {
+        fs::remove_file(quarantine.join(name)).unwrap();
+        let image = crash_image(corrupt.dir.path());
         let config = self::config(image.path());
-        let (store, founding) = start(&config, &damaged.plan);
-        assert_eq!(founding.context.me, damaged.me);
+        let (store, bootstrap) = start(&config, &corrupt.plan);
+        assert_eq!(bootstrap.context.node_id, corrupt.me);
         let locals = local_replicas::all(&*store).unwrap();
         assert!(
             locals
                 .iter()
                 .all(|local| local.state() == ReplicaState::Lost)
         );
-        delete_aside(image.path()).unwrap();
-        assert!(!image.path().join(ASIDE).exists());
+        delete_quarantined_stores(image.path()).unwrap();
+        assert!(!image.path().join(QUARANTINE_DIR).exists());
     }
 }
 
@@ -271,15 +278,15 @@ fn a_crash_while_the_old_store_is_deleted_is_followed_by_its_deletion() {
 /// store is deleted. Method: each new store is damaged, until the maximum of stores set aside is reached. The next
 /// start is rejected and changes nothing.
 #[test]
-fn a_store_that_is_damaged_during_its_rebuild_is_set_aside_too() {
-    let damaged = Damaged::new();
-    let config = config(damaged.dir.path());
+fn store_corrupted_during_rebuild_is_also_quarantined() {
+    let corrupt = CorruptNode::new();
+    let config = config(corrupt.dir.path());
     let path = store_path(&config);
     let mut stores = Vec::new();
-    for aside in asides(damaged.dir.path()) {
-        stores.push((aside, contents(&path)));
-        let (store, founding) = start(&config, &damaged.plan);
-        assert_eq!(founding.context.me, damaged.me);
+    for quarantine in quarantine_paths(corrupt.dir.path()) {
+        stores.push((quarantine, read_files(&path)));
+        let (store, bootstrap) = start(&config, &corrupt.plan);
+        assert_eq!(bootstrap.context.node_id, corrupt.me);
         let locals = local_replicas::all(&*store).unwrap();
         assert_eq!(locals.len() as u32, SHARDS + 1);
         assert!(
@@ -287,20 +294,24 @@ fn a_store_that_is_damaged_during_its_rebuild_is_set_aside_too() {
                 .iter()
                 .all(|local| local.state() == ReplicaState::Lost)
         );
-        drop((store, founding));
-        for (aside, before) in &stores {
-            assert!(contents(aside) == *before, "{} changed", aside.display());
+        drop((store, bootstrap));
+        for (quarantine, before) in &stores {
+            assert!(
+                read_files(quarantine) == *before,
+                "{} changed",
+                quarantine.display()
+            );
         }
-        corruption::condemn(&path, "again");
+        corruption::mark_corrupt(&path, "again");
     }
-    assert_eq!(stores.len(), ASIDE_MAX);
-    let before = contents(damaged.dir.path());
+    assert_eq!(stores.len(), QUARANTINED_STORES_MAX);
+    let before = read_files(corrupt.dir.path());
     for _ in 0..2 {
-        let rejected = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
-        assert!(rejected.contains("4 stores were set aside"), "{rejected}");
-        assert!(contents(damaged.dir.path()) == before);
+        let error = open(&config, OPEN_FILES_MAX).err().unwrap().to_string();
+        assert!(error.contains("4 stores were set aside"), "{error}");
+        assert!(read_files(corrupt.dir.path()) == before);
     }
-    assert!(delete_aside(damaged.dir.path()).unwrap());
-    assert!(!is_aside(damaged.dir.path()));
-    drop(start(&config, &damaged.plan));
+    assert!(delete_quarantined_stores(corrupt.dir.path()).unwrap());
+    assert!(!has_quarantined_store(corrupt.dir.path()));
+    drop(start(&config, &corrupt.plan));
 }

@@ -11,10 +11,10 @@ use std::time::Duration;
 use roost_base::config::Config;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 use roost_cluster::blobs::Blobs;
-use roost_cluster::context::{Health, Newcomers, NodeContext, Placement, WallClock};
+use roost_cluster::context::{Health, JoinRequests, NodeContext, Placement, WallClock};
 use roost_cluster::peer::memory::Network;
-use roost_cluster::peer::{LinkLimits, StoreAges};
-use roost_cluster::raft::Keep;
+use roost_cluster::peer::{LinkLimits, SyncCounts};
+use roost_cluster::raft::LogRetention;
 use roost_cluster::replica::{Replica, Replicas};
 use roost_cluster::router::Router;
 use roost_cluster::syncer::Syncer;
@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::disk::Watched;
+use super::disk::InstrumentedStore;
 use super::observer::Observer;
 use super::{replica_equality, shard_agreement};
 
@@ -47,13 +47,13 @@ const EPOCH_MS: u64 = 20_000 * 86_400_000 + 43_200_000;
 /// Shorter than usual, so that requests fail within a fault.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time between two purges of the logs. A node that was down for longer needs a snapshot.
-const COLLECT: Duration = Duration::from_secs(2);
+const PURGE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a node is silent until a new disk may take its place.
 pub(super) const REPLACE_AFTER: Duration = Duration::from_secs(20);
 /// Time limit for a node to join.
-const JOIN_WITHIN: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a rejection to let it join.
-const JOIN_AGAIN: Duration = Duration::from_millis(200);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The cluster. Nodes are numbered from 0.
 pub(super) struct Cluster {
@@ -64,7 +64,7 @@ pub(super) struct Cluster {
     /// The wall clock's start.
     start: Instant,
     nodes: RefCell<Vec<Node>>,
-    disks_lie: Cell<bool>,
+    skip_syncs: Cell<bool>,
 }
 
 struct Node {
@@ -74,12 +74,12 @@ struct Node {
     store_id: u64,
     /// The difference between its wall clock and the virtual clock.
     offset_ms: Arc<AtomicI64>,
-    running: Option<Running>,
+    running: Option<RunningNode>,
 }
 
-struct Running {
+struct RunningNode {
     /// The process: when it is cancelled, everything ends.
-    life: CancellationToken,
+    shutdown: CancellationToken,
     core: Core,
 }
 
@@ -88,7 +88,7 @@ impl Cluster {
     pub(super) async fn start(seed: u64, offsets_ms: [u64; NODES]) -> Self {
         roost_cluster::raft::seed(seed);
         let ids: Vec<NodeId> = (1..=NODES as u128)
-            .map(|number| NodeId::from_bytes(number.to_be_bytes()))
+            .map(|index| NodeId::from_bytes(index.to_be_bytes()))
             .collect();
         let records = ids.iter().copied().map(record);
         let plan = roost_state::placement::plan(
@@ -105,41 +105,41 @@ impl Cluster {
             plan: plan.expect("three nodes make a cluster"),
             start: Instant::now(),
             nodes: RefCell::default(),
-            disks_lie: Cell::new(false),
+            skip_syncs: Cell::new(false),
         };
-        cluster.network.delay(0..=3);
+        cluster.network.set_delay(0..=3);
         for (id, offset_ms) in ids.into_iter().zip(offsets_ms) {
             let node = Node {
                 id,
-                disk: cluster.founded_disk(id),
+                disk: cluster.bootstrapped_disk(id),
                 store_id: 1,
                 offset_ms: Arc::new(AtomicI64::new(offset_ms.cast_signed())),
                 running: None,
             };
             cluster.nodes.borrow_mut().push(node);
         }
-        for number in 0..NODES {
-            cluster.power_on(number).await;
+        for index in 0..NODES {
+            cluster.power_on(index).await;
         }
         cluster
     }
 
     /// Adds another node, which holds no replicas yet.
-    pub(super) async fn join(&self, router: &Router) {
-        let number = self.size();
-        let id = NodeId::from_bytes((number as u128 + 1).to_be_bytes());
+    pub(super) async fn add_node(&self, router: &Router) {
+        let index = self.size();
+        let id = NodeId::from_bytes((index as u128 + 1).to_be_bytes());
         let join = JoinNode {
             node: Some(record(id)),
         };
         // Rejected until the plan is recorded.
         loop {
             let command = command::Command::JoinNode(join.clone());
-            let joined = router.propose(ShardId::META, command, JOIN_WITHIN).await;
+            let joined = router.propose(ShardId::META, command, JOIN_TIMEOUT).await;
             let joined = joined.expect("the first faults come later");
             if let Some(outcome::Outcome::Done(_)) = joined.outcome {
                 break;
             }
-            tokio::time::sleep(JOIN_AGAIN).await;
+            tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
         self.nodes.borrow_mut().push(Node {
             id,
@@ -148,7 +148,7 @@ impl Cluster {
             offset_ms: Arc::default(),
             running: None,
         });
-        self.power_on(number).await;
+        self.power_on(index).await;
     }
 
     /// Number of nodes, whether they run or not.
@@ -157,11 +157,11 @@ impl Cluster {
     }
 
     /// The order to move a replica of a shard, the first, second or third, to a node that has none.
-    pub(super) fn draw_move(&self, shard: ShardId, replica: usize) -> Option<StartMove> {
-        let placement = self.newest_placement();
+    pub(super) fn plan_move(&self, shard: ShardId, replica: usize) -> Option<StartMove> {
+        let placement = self.latest_placement();
         let placed = placement.replicas(shard);
         let nodes = self.nodes.borrow();
-        let is_free = |node: &&Node| placed.iter().all(|(_, on)| *on != node.id);
+        let is_free = |node: &&Node| placed.iter().all(|(_, host)| *host != node.id);
         let target = nodes.iter().find(is_free)?;
         Some(StartMove {
             shard: shard.0,
@@ -174,13 +174,13 @@ impl Cluster {
 
     /// Whether the cluster has placed a shard on this replica.
     pub(super) fn is_placed(&self, shard: ShardId, replica: u64) -> bool {
-        let placement = self.newest_placement();
+        let placement = self.latest_placement();
         let mut placed = placement.replicas(shard).iter();
         placed.any(|(id, _)| id.0 == replica)
     }
 
     /// A disk as it is after the cluster was founded.
-    fn founded_disk(&self, id: NodeId) -> MemoryStore {
+    fn bootstrapped_disk(&self, id: NodeId) -> MemoryStore {
         let disk = MemoryStore::new();
         let mut batch = Batch::default();
         let id = id.to_string();
@@ -200,8 +200,8 @@ impl Cluster {
         disk
     }
 
-    pub(super) fn id(&self, number: usize) -> NodeId {
-        self.nodes.borrow()[number].id
+    pub(super) fn id(&self, index: usize) -> NodeId {
+        self.nodes.borrow()[index].id
     }
 
     /// The node that leads a shard, if one does.
@@ -209,80 +209,78 @@ impl Cluster {
         let nodes = self.nodes.borrow();
         let leads = |node: &Node| {
             let replica = node.running.as_ref()?.core.replicas.get(shard)?;
-            Some(replica.serves())
+            Some(replica.is_serving())
         };
         nodes.iter().position(|node| leads(node) == Some(true))
     }
 
-    pub(super) fn is_up(&self, number: usize) -> bool {
-        self.nodes.borrow()[number].running.is_some()
+    pub(super) fn is_up(&self, index: usize) -> bool {
+        self.nodes.borrow()[index].running.is_some()
     }
 
     /// Nodes that have ended themselves and are not restarted yet.
-    pub(super) fn ended(&self) -> Vec<usize> {
+    pub(super) fn exited_nodes(&self) -> Vec<usize> {
         let nodes = self.nodes.borrow();
-        let ended = |node: &Node| {
+        let has_exited = |node: &Node| {
             let running = node.running.as_ref();
-            running.is_some_and(|running| running.life.is_cancelled())
+            running.is_some_and(|running| running.shutdown.is_cancelled())
         };
         let numbers = 0..nodes.len();
-        numbers.filter(|&number| ended(&nodes[number])).collect()
+        numbers.filter(|&index| has_exited(&nodes[index])).collect()
     }
 
     /// Index of the last entry in the log of a shard's replica on a node that runs.
-    pub(super) fn last_log(&self, number: usize, shard: ShardId) -> Option<u64> {
+    pub(super) fn last_log(&self, index: usize, shard: ShardId) -> Option<u64> {
         let nodes = self.nodes.borrow();
-        let replicas = &nodes[number].running.as_ref()?.core.replicas;
-        replicas.get(shard)?.group().state().now().last_log
+        let replicas = &nodes[index].running.as_ref()?.core.replicas;
+        replicas.get(shard)?.group().state().current().last_log
     }
 
-    pub(super) fn router(&self, number: usize) -> Option<Arc<Router>> {
+    pub(super) fn router(&self, index: usize) -> Option<Arc<Router>> {
         let nodes = self.nodes.borrow();
-        Some(Arc::clone(&nodes[number].running.as_ref()?.core.router))
+        Some(Arc::clone(&nodes[index].running.as_ref()?.core.router))
     }
 
     /// A running node's sessions, and a token that is cancelled with the node.
-    pub(super) fn door(&self, number: usize) -> Option<(Arc<Sessions>, CancellationToken)> {
+    pub(super) fn sessions(&self, index: usize) -> Option<(Arc<Sessions>, CancellationToken)> {
         let nodes = self.nodes.borrow();
-        let running = nodes[number].running.as_ref()?;
+        let running = nodes[index].running.as_ref()?;
         Some((
             Arc::clone(&running.core.sessions),
-            running.life.child_token(),
+            running.shutdown.child_token(),
         ))
     }
 
     /// Whether disks report syncs that they do not do, from now on and after every crash.
-    pub(super) fn lie_about_syncs(&self, lie: bool) {
-        self.disks_lie.set(lie);
+    pub(super) fn set_skip_syncs(&self, skip: bool) {
+        self.skip_syncs.set(skip);
         for node in &*self.nodes.borrow() {
-            node.disk.lie_about_syncs(lie);
+            node.disk.skip_syncs(skip);
         }
     }
 
     /// Batches that a node's crash could lose now.
-    pub(super) fn unsynced(&self, number: usize) -> usize {
-        self.nodes.borrow()[number].disk.unsynced()
+    pub(super) fn unsynced(&self, index: usize) -> usize {
+        self.nodes.borrow()[index].disk.unsynced()
     }
 
     /// Keys of the queue entries on a node's disk.
-    pub(super) fn entry_keys(&self, number: usize) -> Vec<bytes::Bytes> {
-        let disk = self.nodes.borrow()[number].disk.clone();
-        let rows = disk.scan(Column::State, everything());
+    pub(super) fn entry_keys(&self, index: usize) -> Vec<bytes::Bytes> {
+        let disk = self.nodes.borrow()[index].disk.clone();
+        let rows = disk.scan(Column::State, all_keys());
         let keys = rows.filter_map(|row| row.ok().map(|(key, _)| key));
         keys.filter(|key| matches!(Key::decode(Column::State, key), Ok(Key::Entry(..))))
             .collect()
     }
 
     /// Flips a bit of a row on a node's disk.
-    pub(super) fn flip_bit(&self, number: usize, key: &[u8]) {
-        self.nodes.borrow()[number]
-            .disk
-            .flip_bit(Column::State, key);
+    pub(super) fn flip_bit(&self, index: usize, key: &[u8]) {
+        self.nodes.borrow()[index].disk.flip_bit(Column::State, key);
     }
 
     /// Gives a node's replica of a shard a row that no command has written, with a right checksum. Returns the replica.
-    pub(super) fn invent_row(&self, number: usize, shard: ShardId, user: &str) -> Arc<Replica> {
-        let router = self.router(number).expect("it runs");
+    pub(super) fn inject_row(&self, index: usize, shard: ShardId, user: &str) -> Arc<Replica> {
+        let router = self.router(index).expect("it runs");
         let replica = router.replicas.get(shard).expect("every node has one");
         let (view, mut batch) = (replica.view(), roost_state::storage::Batch::default());
         batch.put_row(&Key::Block(view.home(), user, user), &());
@@ -291,22 +289,22 @@ impl Cluster {
     }
 
     /// Moves a node's wall clock.
-    pub(super) fn move_clock(&self, number: usize, by_ms: i64) {
+    pub(super) fn shift_clock(&self, index: usize, by_ms: i64) {
         let nodes = self.nodes.borrow();
-        nodes[number].offset_ms.fetch_add(by_ms, Ordering::Relaxed);
+        nodes[index].offset_ms.fetch_add(by_ms, Ordering::Relaxed);
     }
 
     /// Power loss: the first `keep` unsynced batches survive.
-    pub(super) fn crash(&self, number: usize, keep: usize) {
+    pub(super) fn crash(&self, index: usize, keep: usize) {
         let mut nodes = self.nodes.borrow_mut();
-        let node = &mut nodes[number];
-        let Some(Running { life, core }) = node.running.take() else {
+        let node = &mut nodes[index];
+        let Some(RunningNode { shutdown, core }) = node.running.take() else {
             return;
         };
         node.disk = node.disk.crash(keep);
-        node.disk.lie_about_syncs(self.disks_lie.get());
+        node.disk.skip_syncs(self.skip_syncs.get());
         self.network.crash(node.id);
-        life.cancel();
+        shutdown.cancel();
         // Tasks cannot be killed as a process can: they continue without disk and network until they notice.
         tokio::spawn(async move {
             for replica in core.replicas.all() {
@@ -317,80 +315,87 @@ impl Cluster {
 
     /// Replaces the disk of a stopped node by an empty one. The node keeps only its id, like a real node, whose id is
     /// in a file beside its store.
-    pub(super) fn wipe(&self, number: usize) {
-        let node = &mut self.nodes.borrow_mut()[number];
+    pub(super) fn wipe(&self, index: usize) {
+        let node = &mut self.nodes.borrow_mut()[index];
         assert!(
             node.running.is_none(),
             "only a node that is down loses its disk"
         );
         node.disk = MemoryStore::new();
-        node.disk.lie_about_syncs(self.disks_lie.get());
+        node.disk.skip_syncs(self.skip_syncs.get());
         node.store_id += 1;
     }
 
     /// Starts a node with what is on its disk, unless it runs.
-    pub(super) async fn power_on(&self, number: usize) {
-        if self.is_up(number) {
+    pub(super) async fn power_on(&self, index: usize) {
+        if self.is_up(index) {
             return;
         }
-        let running = self.build(number).await;
-        self.nodes.borrow_mut()[number].running = Some(running);
+        let running = self.build(index).await;
+        self.nodes.borrow_mut()[index].running = Some(running);
     }
 
-    async fn build(&self, number: usize) -> Running {
+    async fn build(&self, index: usize) -> RunningNode {
         let (id, disk, store_id, wall) = {
             let nodes = self.nodes.borrow();
-            let node = &nodes[number];
-            (node.id, node.disk.clone(), node.store_id, self.wall(node))
+            let node = &nodes[index];
+            (
+                node.id,
+                node.disk.clone(),
+                node.store_id,
+                self.wall_clock(node),
+            )
         };
-        let life = CancellationToken::new();
+        let shutdown = CancellationToken::new();
         let config = config(id);
         let cached = value::get(&disk, &Key::ClusterCache).expect("this row is never damaged");
         let cluster: ClusterState =
-            cached.unwrap_or_else(|| roost_state::placement::founded(&self.plan));
+            cached.unwrap_or_else(|| roost_state::placement::initial_state(&self.plan));
         let placement = Placement::from_state(&cluster).expect("the plan is our own");
-        let store: Arc<dyn Store> = Arc::new(Watched {
+        let store: Arc<dyn Store> = Arc::new(InstrumentedStore {
             disk,
             truncations: Arc::clone(&self.truncations),
         });
-        let ages = StoreAges::new(store_id, 1, Arc::clone(&store));
-        let died = life.clone();
-        let syncer = Arc::new(Syncer::inline(Arc::clone(&store), move |_| died.cancel()));
+        let sync_counts = SyncCounts::new(store_id, 1, Arc::clone(&store));
+        let on_failure = shutdown.clone();
+        let syncer = Arc::new(Syncer::inline(Arc::clone(&store), move |_| {
+            on_failure.cancel()
+        }));
         let context = Arc::new(NodeContext {
-            me: id,
+            node_id: id,
             record: record(id),
             reloaded: watch::Sender::new(Arc::new(config.clone())),
             config,
             request_timeout: REQUEST_TIMEOUT,
             store,
             syncer,
-            ages: Arc::new(ages.expect("this row is never damaged")),
+            sync_counts: Arc::new(sync_counts.expect("this row is never damaged")),
             blobs: Arc::new(Blobs::new("/nonexistent/media".into())),
-            wall,
+            wall_clock: wall,
             health: Health::default(),
-            newcomers: Newcomers::default(),
+            join_requests: JoinRequests::default(),
             metrics: None,
             placements: watch::Sender::new(Arc::new(placement)),
-            store_failed: life.clone(),
-            shutdown: life.clone(),
+            store_failed: shutdown.clone(),
+            shutdown: shutdown.clone(),
         });
-        let links = self.network.links(id, life.clone());
+        let links = self.network.links(id, shutdown.clone());
         let core = Core::build(Arc::clone(&context), links, self.plan.clone()).await;
         let core = core.expect("what a crash leaves can be opened");
-        context.health.joined();
-        let beats = heartbeats(Arc::clone(&core.replicas));
-        let purges = purges(Arc::clone(&core.replicas));
-        context.spawn(beats);
-        context.spawn(purges);
+        context.health.set_joined();
+        let heartbeat_task = send_heartbeats(Arc::clone(&core.replicas));
+        let purge_task = purge_logs(Arc::clone(&core.replicas));
+        context.spawn(heartbeat_task);
+        context.spawn(purge_task);
         self.network.serve(id, Arc::clone(&core.service) as Arc<_>);
-        Running { life, core }
+        RunningNode { shutdown, core }
     }
 
-    fn wall(&self, node: &Node) -> WallClock {
+    fn wall_clock(&self, node: &Node) -> WallClock {
         let (start, offset_ms) = (self.start, Arc::clone(&node.offset_ms));
         Arc::new(move || {
-            let passed = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-            (EPOCH_MS + passed).saturating_add_signed(offset_ms.load(Ordering::Relaxed))
+            let elapsed_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+            (EPOCH_MS + elapsed_ms).saturating_add_signed(offset_ms.load(Ordering::Relaxed))
         })
     }
 
@@ -401,33 +406,33 @@ impl Cluster {
             let running = node.running.iter();
             for replica in running.flat_map(|running| running.core.replicas.all()) {
                 let state = replica.group().state();
-                observer.look(replica.id(), node.store_id, &state.now());
+                observer.observe(replica.id(), node.store_id, &state.current());
             }
         }
     }
 
     /// Number of placed replicas that are not in the founding plan.
-    pub(super) fn replaced(&self) -> u64 {
-        let founded = self.plan.next_replica;
-        let newest = self.newest_placement();
-        let ids: BTreeSet<ReplicaId> = newest
+    pub(super) fn replaced_count(&self) -> u64 {
+        let first_new_id = self.plan.next_replica;
+        let latest = self.latest_placement();
+        let ids: BTreeSet<ReplicaId> = latest
             .all_shards()
-            .flat_map(|shard| newest.replicas(shard))
+            .flat_map(|shard| latest.replicas(shard))
             .map(|(id, _)| *id)
             .collect();
-        ids.iter().filter(|id| id.0 >= founded).count() as u64
+        ids.iter().filter(|id| id.0 >= first_new_id).count() as u64
     }
 
     /// Whether every node runs, and every placed replica exists and needs no replacement.
-    pub(super) fn is_whole(&self) -> bool {
-        self.lacks().is_empty()
+    pub(super) fn is_healthy(&self) -> bool {
+        self.health_problems().is_empty()
     }
 
     /// What the cluster lacks to be whole.
-    pub(super) fn lacks(&self) -> Vec<String> {
+    pub(super) fn health_problems(&self) -> Vec<String> {
         let nodes = self.nodes.borrow();
-        let mut lacks = Vec::new();
-        for (number, node) in nodes.iter().enumerate() {
+        let mut problems = Vec::new();
+        for (index, node) in nodes.iter().enumerate() {
             for (key, bytes) in node
                 .disk
                 .scan(Column::Node, keys::replicas())
@@ -436,49 +441,49 @@ impl Cluster {
                 let local: LocalReplica =
                     value::decode("a replica", &key, bytes).expect("this row is never damaged");
                 if matches!(local.state(), ReplicaState::Failed | ReplicaState::Lost) {
-                    lacks.push(format!("node {number} has {local:?}"));
+                    problems.push(format!("node {index} has {local:?}"));
                 }
             }
             let Some(running) = node.running.as_ref() else {
-                lacks.push(format!("node {number} is down"));
+                problems.push(format!("node {index} is down"));
                 continue;
             };
             let placement = running.core.router.placement();
             if placement.epoch == 0 {
-                lacks.push(format!("node {number} knows no placement"));
+                problems.push(format!("node {index} knows no placement"));
             }
-            for order in placement.moves() {
-                lacks.push(format!("node {number} sees {order:?}"));
+            for replica_move in placement.moves() {
+                problems.push(format!("node {index} sees {replica_move:?}"));
             }
             for shard in placement.all_shards() {
-                let wanted = placement.replicas(shard).iter();
-                for (id, _) in wanted.filter(|(_, on)| *on == node.id) {
-                    let here = running.core.replicas.get(shard);
-                    let here = here.map(|replica| replica.id());
-                    if here != Some(*id) {
-                        lacks.push(format!(
-                            "node {number} has {here:?} of shard {shard} in place of {id}"
+                let expected = placement.replicas(shard).iter();
+                for (id, _) in expected.filter(|(_, host)| *host == node.id) {
+                    let actual = running.core.replicas.get(shard);
+                    let actual = actual.map(|replica| replica.id());
+                    if actual != Some(*id) {
+                        problems.push(format!(
+                            "node {index} has {actual:?} of shard {shard} in place of {id}"
                         ));
                     }
                 }
             }
         }
-        lacks
+        problems
     }
 
     /// The newest placement that a running node knows.
-    fn newest_placement(&self) -> Arc<Placement> {
+    fn latest_placement(&self) -> Arc<Placement> {
         let nodes = self.nodes.borrow();
         let running = nodes.iter().filter_map(|node| node.running.as_ref());
-        let known = running.map(|node| node.core.router.placement());
-        known
+        let placements = running.map(|node| node.core.router.placement());
+        placements
             .max_by_key(|placement| placement.epoch)
             .unwrap_or_default()
     }
 
     /// Compares the replicas of each shard. The result is empty if all have applied the same entries and hold the same
     /// state.
-    pub(super) fn compare(&self) -> Compared {
+    pub(super) fn compare_replicas(&self) -> ReplicaComparison {
         let mut shards: BTreeMap<ShardId, Vec<Arc<Replica>>> = BTreeMap::new();
         for running in self
             .nodes
@@ -490,33 +495,33 @@ impl Cluster {
                 shards.entry(replica.shard()).or_default().push(replica);
             }
         }
-        let mut compared = Compared::default();
+        let mut comparison = ReplicaComparison::default();
         for (shard, replicas) in shards {
-            let applied = |replica: &Arc<Replica>| replica.group().state().now().last_applied;
+            let applied = |replica: &Arc<Replica>| replica.group().state().current().last_applied;
             let same = |pair: &[Arc<Replica>]| applied(&pair[0]) == applied(&pair[1]);
             if replicas.len() != NODES || !replicas.windows(2).all(same) {
-                compared.behind.push(shard);
+                comparison.lagging.push(shard);
                 continue;
             }
             // A damaged row that no client needs any more is found here. The node then replaces the replica.
             let state = |replica: &Arc<Replica>| {
                 let rows = replica_equality::rows(&replica.view());
-                rows.map_err(|error| replica.read_failed(error)).ok()
+                rows.map_err(|error| replica.handle_read_error(error)).ok()
             };
             let states: Vec<_> = replicas.iter().map(state).collect();
             let equal =
                 |pair: &[Option<replica_equality::Rows>]| pair[0].is_some() && pair[0] == pair[1];
             if !states.windows(2).all(equal) {
-                compared.different.push(shard);
+                comparison.diverged.push(shard);
             }
         }
-        compared
+        comparison
     }
 
     /// Returns the facts on which two shards disagree. The replicas of each shard must be equal.
     pub(super) fn disagreements(&self) -> Vec<String> {
         let routers: Vec<_> = (0..self.size())
-            .filter_map(|number| self.router(number))
+            .filter_map(|index| self.router(index))
             .collect();
         let view = |shard| routers.iter().find_map(|router| router.replicas.get(shard));
         let views: Vec<_> = (0..SHARDS)
@@ -531,11 +536,11 @@ impl Cluster {
     }
 
     /// Everything on a node's disk.
-    pub(super) fn dump(&self, number: usize, mut row: impl FnMut(&[u8], &[u8])) {
-        let disk = self.nodes.borrow()[number].disk.clone();
+    pub(super) fn dump(&self, index: usize, mut visit: impl FnMut(&[u8], &[u8])) {
+        let disk = self.nodes.borrow()[index].disk.clone();
         for column in [Column::Node, Column::Log, Column::State] {
-            for (key, value) in disk.scan(column, everything()).filter_map(Result::ok) {
-                row(&key, &value);
+            for (key, value) in disk.scan(column, all_keys()).filter_map(Result::ok) {
+                visit(&key, &value);
             }
         }
     }
@@ -543,15 +548,15 @@ impl Cluster {
 
 /// Shards whose replicas are not equal.
 #[derive(Debug, Default)]
-pub(super) struct Compared {
+pub(super) struct ReplicaComparison {
     /// The replicas have not all applied the same entries yet.
-    pub(super) behind: Vec<ShardId>,
+    pub(super) lagging: Vec<ShardId>,
     /// The replicas have applied the same entries, and their states differ.
-    pub(super) different: Vec<ShardId>,
+    pub(super) diverged: Vec<ShardId>,
 }
 
 /// All keys of a column.
-fn everything() -> std::ops::Range<bytes::Bytes> {
+fn all_keys() -> std::ops::Range<bytes::Bytes> {
     // Replica ids and kinds are small numbers, so every key is lower than this end.
     bytes::Bytes::new()..bytes::Bytes::from_static(&[u8::MAX; 9])
 }
@@ -581,23 +586,23 @@ fn config(id: NodeId) -> Config {
     config
 }
 
-async fn heartbeats(replicas: Arc<Replicas>) {
+async fn send_heartbeats(replicas: Arc<Replicas>) {
     loop {
         tokio::time::sleep(replicas.timing.heartbeat).await;
-        replicas.heartbeat().await;
+        replicas.send_heartbeats().await;
     }
 }
 
-async fn purges(replicas: Arc<Replicas>) {
+async fn purge_logs(replicas: Arc<Replicas>) {
     loop {
-        tokio::time::sleep(COLLECT).await;
+        tokio::time::sleep(PURGE_INTERVAL).await;
         for replica in replicas.all() {
-            let keep = Keep {
-                age: COLLECT * 2,
-                bytes: 64 * 1024,
+            let retention = LogRetention {
+                age_max: PURGE_INTERVAL * 2,
+                bytes_max: 64 * 1024,
             };
             // Errors are ignored: a node that loses its disk meanwhile ends anyway.
-            drop(replica.group().collect(keep).await);
+            drop(replica.group().enforce_retention(retention).await);
         }
     }
 }

@@ -7,43 +7,52 @@ use roost_base::types::ShardId;
 use tokio::time::sleep;
 
 use super::cluster::NODES;
-use super::scenario::Stage;
+use super::scenario::Scenario;
 use super::{plan, run};
 
-const ROUND: Duration = Duration::from_secs(20);
+const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Goal: a replica that differs from two equal ones is replaced, be it leader or follower, and no other is. Where all three differ, none is.
 /// Method: each node gets an invented row in another shard, and all get different ones in the last shard.
 #[test]
-fn only_the_replica_that_differs_from_two_equal_ones_is_replaced() {
+fn only_replica_diverging_from_majority_is_replaced() {
     run::runtime().block_on(async {
-        let stage = Stage::set(plan(1)).await;
-        let cluster = &stage.cluster;
-        for router in (0..NODES).filter_map(|number| cluster.router(number)) {
-            let compare = |config: &mut Arc<_>| {
+        let scenario = Scenario::new(plan(1)).await;
+        let cluster = &scenario.cluster;
+        for router in (0..NODES).filter_map(|node| cluster.router(node)) {
+            let set_interval = |config: &mut Arc<_>| {
                 let config: &mut roost_base::config::Config = Arc::make_mut(config);
-                config.raft.consistency_check_interval_ms = ROUND.as_millis() as u64;
+                config.raft.consistency_check_interval_ms = CHECK_INTERVAL.as_millis() as u64;
             };
-            router.context.reloaded.send_modify(compare);
+            router.context.reloaded.send_modify(set_interval);
         }
-        sleep(3 * ROUND).await;
-        assert!(cluster.is_whole() && cluster.replaced() == 0);
+        sleep(3 * CHECK_INTERVAL).await;
+        assert!(cluster.is_healthy() && cluster.replaced_count() == 0);
 
         let last = ShardId(NODES as u32);
         let leader = cluster.leader(ShardId(0)).expect("a leader");
         let follower = |shard| (cluster.leader(ShardId(shard)).expect("a leader") + 1) % NODES;
-        let odd = [(leader, 0), (follower(1), 1), (follower(2), 2)];
-        let odd = odd.map(|(number, shard)| cluster.invent_row(number, ShardId(shard), "odd"));
-        let all = ["a", "b", "c"].into_iter().enumerate();
-        let all: Vec<_> = all
-            .map(|(number, user)| cluster.invent_row(number, last, user))
+        let outliers = [(leader, 0), (follower(1), 1), (follower(2), 2)];
+        let outliers =
+            outliers.map(|(node, shard)| cluster.inject_row(node, ShardId(shard), "odd"));
+        let all_diverged = ["a", "b", "c"].into_iter().enumerate();
+        let all_diverged: Vec<_> = all_diverged
+            .map(|(node, user)| cluster.inject_row(node, last, user))
             .collect();
-        sleep(3 * ROUND).await;
+        sleep(3 * CHECK_INTERVAL).await;
 
-        assert!(odd.iter().all(|replica| replica.damage().is_some()));
-        assert!(all.iter().all(|replica| replica.damage().is_none()));
-        assert_eq!(cluster.lacks(), [""; 0]);
-        assert_eq!(cluster.replaced(), 3);
-        assert_eq!(cluster.compare().different, [last]);
+        assert!(
+            outliers
+                .iter()
+                .all(|replica| replica.corruption().is_some())
+        );
+        assert!(
+            all_diverged
+                .iter()
+                .all(|replica| replica.corruption().is_none())
+        );
+        assert_eq!(cluster.health_problems(), [""; 0]);
+        assert_eq!(cluster.replaced_count(), 3);
+        assert_eq!(cluster.compare_replicas().diverged, [last]);
     });
 }

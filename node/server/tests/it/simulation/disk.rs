@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use roost_state::storage::keys::Key;
 use roost_state::storage::memory::MemoryStore;
-use roost_state::storage::{Batch, Column, Error, Fill, Op, Read, Reclaimed, Rows, Store};
+use roost_state::storage::{Batch, Column, Error, Op, PurgeStats, Read, Rows, Store, StoreUsage};
 
 /// See the module. Each start of a node gets a new one, over the same disk.
-pub(super) struct Watched {
+pub(super) struct InstrumentedStore {
     pub(super) disk: MemoryStore,
     /// Counted over all nodes.
     pub(super) truncations: Arc<AtomicU64>,
 }
 
-impl Watched {
+impl InstrumentedStore {
     /// Whether an operation removes entries from the end of a log. A purge removes them from the start.
-    fn truncates(&self, op: &Op) -> bool {
+    fn is_truncation(&self, op: &Op) -> bool {
         let Op::DeleteRange(Column::Log, range) = op else {
             return false;
         };
@@ -29,7 +29,7 @@ impl Watched {
     }
 }
 
-impl Read for Watched {
+impl Read for InstrumentedStore {
     fn get(&self, column: Column, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.disk.get(column, key)
     }
@@ -39,9 +39,9 @@ impl Read for Watched {
     }
 }
 
-impl Store for Watched {
+impl Store for InstrumentedStore {
     fn write(&self, batch: Batch) -> Result<(), Error> {
-        let truncations = batch.0.iter().filter(|op| self.truncates(op)).count();
+        let truncations = batch.0.iter().filter(|op| self.is_truncation(op)).count();
         self.truncations
             .fetch_add(truncations as u64, Ordering::Relaxed);
         self.disk.write(batch)
@@ -51,15 +51,15 @@ impl Store for Watched {
         self.disk.sync()
     }
 
-    fn freeze(&self) -> Arc<dyn Read> {
-        self.disk.freeze()
+    fn snapshot(&self) -> Arc<dyn Read> {
+        self.disk.snapshot()
     }
 
-    fn reclaim(&self) -> Result<Reclaimed, Error> {
-        self.disk.reclaim()
+    fn purge(&self) -> Result<PurgeStats, Error> {
+        self.disk.purge()
     }
 
-    fn fill(&self) -> Result<Fill, Error> {
-        self.disk.fill()
+    fn usage(&self) -> Result<StoreUsage, Error> {
+        self.disk.usage()
     }
 }

@@ -14,292 +14,297 @@ use roost_proto::storage::{CancelMove, command, outcome};
 use tokio::time::sleep;
 
 use super::cluster::{NODES, SHARDS};
-use super::run::Slant;
-use super::scenario::Stage;
+use super::run::FaultBias;
+use super::scenario::Scenario;
 
 const FAULTS: usize = 12;
 /// Minimum number of crashes. More faults follow until it is reached.
-const CRASHES: u64 = 6;
+const CRASHES_MIN: u64 = 6;
 /// Share of the faults that follow the plan's slant, if it has one.
-const SLANTED: f64 = 0.7;
+const BIAS_PROBABILITY: f64 = 0.7;
 /// Share of the chunks of snapshots in which a bit flips on the way.
-const FLIPPED_CHUNKS: f64 = 0.2;
+const CHUNK_CORRUPTION_PROBABILITY: f64 = 0.2;
 /// Time limit for the meta shard to order or withdraw a move.
-const MOVE_WITHIN: Duration = Duration::from_secs(5);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Errors of a wrong clock, milliseconds: minutes, or years.
-const WRONG_CLOCKS_MS: [i64; 4] = [600_000, 315_360_000_000, 315_360_000_000, -315_360_000_000];
+const CLOCK_SKEWS_MS: [i64; 4] = [600_000, 315_360_000_000, 315_360_000_000, -315_360_000_000];
 
 /// Injects all faults, and leaves the cluster running and connected.
-pub(super) async fn befall(stage: &Stage, chance: &mut StdRng) {
-    let mut faults = Faults {
-        bad_disk: chance.random_range(0..NODES),
-        stage,
+pub(super) async fn inject_all(scenario: &Scenario, rng: &mut StdRng) {
+    let mut injector = FaultInjector {
+        bad_disk: rng.random_range(0..NODES),
+        scenario,
         crashes: 0,
     };
-    if stage.slant == Slant::Moved {
-        let router = stage.cluster.router(0).expect("all nodes run");
-        stage.cluster.join(&router).await;
-        faults.note("a node joins".to_owned());
+    if scenario.fault_bias == FaultBias::Moved {
+        let router = scenario.cluster.router(0).expect("all nodes run");
+        scenario.cluster.add_node(&router).await;
+        injector.record_fault("a node joins".to_owned());
     }
-    stage.cluster.network.flip_bits_of_snapshots(FLIPPED_CHUNKS);
-    for number in 0.. {
-        if number >= FAULTS && faults.crashes >= CRASHES {
+    scenario
+        .cluster
+        .network
+        .corrupt_snapshots(CHUNK_CORRUPTION_PROBABILITY);
+    for count in 0.. {
+        if count >= FAULTS && injector.crashes >= CRASHES_MIN {
             break;
         }
-        sleep(Duration::from_millis(chance.random_range(200..1_800))).await;
-        if stage.slant != Slant::None && chance.random_bool(SLANTED) {
-            match stage.slant {
-                Slant::None => {}
-                Slant::Lonely => faults.isolate(chance).await,
-                Slant::Torn => faults.tear(chance).await,
-                Slant::Emptied => faults.empty(chance).await,
-                Slant::Moved => faults.relocate(chance).await,
+        sleep(Duration::from_millis(rng.random_range(200..1_800))).await;
+        if scenario.fault_bias != FaultBias::None && rng.random_bool(BIAS_PROBABILITY) {
+            match scenario.fault_bias {
+                FaultBias::None => {}
+                FaultBias::Lonely => injector.isolate(rng).await,
+                FaultBias::Torn => injector.restart_between_leaders(rng).await,
+                FaultBias::Emptied => injector.wipe_with_stale_peer(rng).await,
+                FaultBias::Moved => injector.move_replica(rng).await,
             }
             continue;
         }
-        match chance.random_range(0..20) {
-            0..=1 => faults.everybody(chance).await,
-            2..=8 => faults.one(chance).await,
-            9..=10 => faults.cut(chance).await,
-            11..=13 => faults.isolate(chance).await,
-            14 => faults.reset(chance),
-            15..=16 => faults.wrong_clock(chance).await,
-            17 => faults.wipe(chance).await,
-            _ => faults.flip(chance),
+        match rng.random_range(0..20) {
+            0..=1 => injector.crash_all(rng).await,
+            2..=8 => injector.crash_one(rng).await,
+            9..=10 => injector.partition_one_way(rng).await,
+            11..=13 => injector.isolate(rng).await,
+            14 => injector.reset_links(rng),
+            15..=16 => injector.skew_clock(rng).await,
+            17 => injector.wipe(rng).await,
+            _ => injector.flip_bit(rng),
         }
     }
-    stage.cluster.network.heal();
-    stage.cluster.network.flip_bits_of_snapshots(0.0);
-    faults.note("no more faults".to_owned());
+    scenario.cluster.network.heal();
+    scenario.cluster.network.corrupt_snapshots(0.0);
+    injector.record_fault("no more faults".to_owned());
 }
 
-struct Faults<'a> {
-    stage: &'a Stage,
+struct FaultInjector<'a> {
+    scenario: &'a Scenario,
     bad_disk: usize,
     crashes: u64,
 }
 
-impl Faults<'_> {
-    async fn one(&mut self, chance: &mut StdRng) {
-        let number = chance.random_range(0..NODES);
-        self.crash(chance, number);
-        sleep(Duration::from_millis(chance.random_range(50..4_000))).await;
-        self.back(number).await;
+impl FaultInjector<'_> {
+    async fn crash_one(&mut self, rng: &mut StdRng) {
+        let node = rng.random_range(0..NODES);
+        self.crash(rng, node);
+        sleep(Duration::from_millis(rng.random_range(50..4_000))).await;
+        self.restart(node).await;
     }
 
     /// Power loss of every node at once.
-    async fn everybody(&mut self, chance: &mut StdRng) {
-        for number in 0..self.stage.cluster.size() {
-            self.crash(chance, number);
+    async fn crash_all(&mut self, rng: &mut StdRng) {
+        for node in 0..self.scenario.cluster.size() {
+            self.crash(rng, node);
         }
-        for number in 0..self.stage.cluster.size() {
-            sleep(Duration::from_millis(chance.random_range(50..1_000))).await;
-            self.back(number).await;
+        for node in 0..self.scenario.cluster.size() {
+            sleep(Duration::from_millis(rng.random_range(50..1_000))).await;
+            self.restart(node).await;
         }
     }
 
     /// Cuts one direction of one link. Sometimes a node crashes meanwhile.
-    async fn cut(&mut self, chance: &mut StdRng) {
-        let cluster = &self.stage.cluster;
-        let (from, to) = pair(chance);
-        self.note(format!("nothing passes from {from} to {to}"));
-        self.stage.saw("cut");
-        cluster.network.cut(cluster.id(from), cluster.id(to));
-        sleep(Duration::from_millis(chance.random_range(100..4_000))).await;
-        if chance.random_bool(0.3) {
-            self.one(chance).await;
+    async fn partition_one_way(&mut self, rng: &mut StdRng) {
+        let cluster = &self.scenario.cluster;
+        let (from, to) = random_pair(rng);
+        self.record_fault(format!("nothing passes from {from} to {to}"));
+        self.scenario.count_event("cut");
+        cluster.network.block(cluster.id(from), cluster.id(to));
+        sleep(Duration::from_millis(rng.random_range(100..4_000))).await;
+        if rng.random_bool(0.3) {
+            self.crash_one(rng).await;
         }
-        self.note("cuts end".to_owned());
+        self.record_fault("cuts end".to_owned());
         cluster.network.heal();
     }
 
     /// Cuts a node off from the other nodes.
-    async fn isolate(&mut self, chance: &mut StdRng) {
-        let cluster = &self.stage.cluster;
-        let number = chance.random_range(0..NODES);
-        self.note(format!("{number} is alone"));
-        self.stage.saw("cut");
-        for other in (0..cluster.size()).filter(|other| *other != number) {
-            cluster.network.part(cluster.id(number), cluster.id(other));
+    async fn isolate(&mut self, rng: &mut StdRng) {
+        let cluster = &self.scenario.cluster;
+        let node = rng.random_range(0..NODES);
+        self.record_fault(format!("{node} is alone"));
+        self.scenario.count_event("cut");
+        for other in (0..cluster.size()).filter(|other| *other != node) {
+            cluster
+                .network
+                .partition(cluster.id(node), cluster.id(other));
         }
-        self.stage.lonely.set(Some(number));
-        sleep(Duration::from_millis(chance.random_range(500..6_000))).await;
-        self.stage.lonely.set(None);
-        self.note("cuts end".to_owned());
+        self.scenario.isolated_node.set(Some(node));
+        sleep(Duration::from_millis(rng.random_range(500..6_000))).await;
+        self.scenario.isolated_node.set(None);
+        self.record_fault("cuts end".to_owned());
         cluster.network.heal();
     }
 
     /// Cuts one node off until the other two have a leader. Then one of these restarts and reaches only the first node.
-    async fn tear(&mut self, chance: &mut StdRng) {
-        let network = &self.stage.cluster.network;
-        let [former, voter, leader] = self.three(chance);
-        let cut_off = |number: usize| {
-            for other in (0..NODES).filter(|other| *other != number) {
-                let cluster = &self.stage.cluster;
-                network.part(cluster.id(number), cluster.id(other));
+    async fn restart_between_leaders(&mut self, rng: &mut StdRng) {
+        let network = &self.scenario.cluster.network;
+        let [former, voter, leader] = self.shuffled_nodes(rng);
+        let isolate = |node: usize| {
+            for other in (0..NODES).filter(|other| *other != node) {
+                let cluster = &self.scenario.cluster;
+                network.partition(cluster.id(node), cluster.id(other));
             }
         };
-        self.note(format!("{former} is alone"));
-        self.stage.saw("cut");
-        cut_off(former);
-        sleep(Duration::from_millis(chance.random_range(1_500..3_000))).await;
-        self.crash(chance, voter);
+        self.record_fault(format!("{former} is alone"));
+        self.scenario.count_event("cut");
+        isolate(former);
+        sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
+        self.crash(rng, voter);
         network.heal();
-        self.note(format!("{leader} is alone"));
-        cut_off(leader);
-        self.back(voter).await;
-        sleep(Duration::from_millis(chance.random_range(1_500..3_000))).await;
-        self.note("cuts end".to_owned());
+        self.record_fault(format!("{leader} is alone"));
+        isolate(leader);
+        self.restart(voter).await;
+        sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
+        self.record_fault("cuts end".to_owned());
         network.heal();
     }
 
     /// One node is down while messages are accepted. Another node then loses its disk, and for a while only these two
     /// run.
-    async fn empty(&mut self, chance: &mut StdRng) {
-        if !self.stage.cluster.is_whole() {
-            return self.one(chance).await;
+    async fn wipe_with_stale_peer(&mut self, rng: &mut StdRng) {
+        if !self.scenario.cluster.is_healthy() {
+            return self.crash_one(rng).await;
         }
-        let mut three = self.three(chance);
-        let bad = three.iter().position(|number| *number == self.bad_disk);
-        three.swap(0, bad.unwrap_or(0));
-        let [bad, stale, leader] = three;
-        self.crash(chance, stale);
-        sleep(Duration::from_millis(chance.random_range(1_000..2_000))).await;
-        self.crash(chance, leader);
-        self.crash(chance, bad);
-        self.note(format!("{bad} loses its disk"));
-        self.stage.saw("wiped disk");
-        self.stage.cluster.wipe(bad);
-        self.back(stale).await;
-        self.back(bad).await;
-        sleep(Duration::from_millis(chance.random_range(1_500..3_000))).await;
-        self.back(leader).await;
+        let mut nodes = self.shuffled_nodes(rng);
+        let bad = nodes.iter().position(|node| *node == self.bad_disk);
+        nodes.swap(0, bad.unwrap_or(0));
+        let [bad, stale, leader] = nodes;
+        self.crash(rng, stale);
+        sleep(Duration::from_millis(rng.random_range(1_000..2_000))).await;
+        self.crash(rng, leader);
+        self.crash(rng, bad);
+        self.record_fault(format!("{bad} loses its disk"));
+        self.scenario.count_event("wiped disk");
+        self.scenario.cluster.wipe(bad);
+        self.restart(stale).await;
+        self.restart(bad).await;
+        sleep(Duration::from_millis(rng.random_range(1_500..3_000))).await;
+        self.restart(leader).await;
     }
 
     /// Moves a replica to the node that has none of its shard. Often a node crashes meanwhile, and sometimes the move is
     /// withdrawn.
-    async fn relocate(&mut self, chance: &mut StdRng) {
-        let cluster = &self.stage.cluster;
-        let shard = match chance.random_range(0..=SHARDS) {
+    async fn move_replica(&mut self, rng: &mut StdRng) {
+        let cluster = &self.scenario.cluster;
+        let shard = match rng.random_range(0..=SHARDS) {
             SHARDS => ShardId::META,
             user => ShardId(user),
         };
-        let order = cluster.draw_move(shard, chance.random_range(0..NODES));
-        let router = (0..NODES).find_map(|number| cluster.router(number));
-        let (Some(order), Some(router)) = (order, router) else {
+        let start = cluster.plan_move(shard, rng.random_range(0..NODES));
+        let router = (0..NODES).find_map(|node| cluster.router(node));
+        let (Some(start), Some(router)) = (start, router) else {
             return;
         };
-        self.note(format!("{order:?}"));
-        let command = command::Command::StartMove(order);
-        let ordered = router.propose(ShardId::META, command, MOVE_WITHIN).await;
-        let Ok(Some(outcome::Outcome::Move(ordered))) = ordered.map(|outcome| outcome.outcome)
+        self.record_fault(format!("{start:?}"));
+        let command = command::Command::StartMove(start);
+        let started = router.propose(ShardId::META, command, MOVE_TIMEOUT).await;
+        let Ok(Some(outcome::Outcome::Move(started))) = started.map(|outcome| outcome.outcome)
         else {
             return;
         };
-        if chance.random_bool(0.5) {
-            sleep(Duration::from_millis(chance.random_range(0..2_000))).await;
-            let number = chance.random_range(0..cluster.size());
-            self.crash(chance, number);
-            sleep(Duration::from_millis(chance.random_range(50..2_000))).await;
-            self.back(number).await;
+        if rng.random_bool(0.5) {
+            sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
+            let node = rng.random_range(0..cluster.size());
+            self.crash(rng, node);
+            sleep(Duration::from_millis(rng.random_range(50..2_000))).await;
+            self.restart(node).await;
         }
-        if chance.random_bool(0.2) {
-            self.note(format!("the move to replica {} is withdrawn", ordered.to));
+        if rng.random_bool(0.2) {
+            self.record_fault(format!("the move to replica {} is withdrawn", started.to));
             let command = command::Command::CancelMove(CancelMove {
                 shard: shard.0,
-                to: ordered.to,
+                to: started.to,
             });
             // Without an answer the move may go on, which is as good for this test.
-            let _ = router.propose(ShardId::META, command, MOVE_WITHIN).await;
+            let _ = router.propose(ShardId::META, command, MOVE_TIMEOUT).await;
         }
-        sleep(Duration::from_millis(chance.random_range(500..4_000))).await;
-        if cluster.is_placed(shard, ordered.to) {
-            self.stage.saw("moved replica");
+        sleep(Duration::from_millis(rng.random_range(500..4_000))).await;
+        if cluster.is_placed(shard, started.to) {
+            self.scenario.count_event("moved replica");
         }
     }
 
     /// All founding nodes, in random order.
-    fn three(&self, chance: &mut StdRng) -> [usize; NODES] {
-        let mut all = std::array::from_fn(|number| number);
-        all.shuffle(chance);
-        all
+    fn shuffled_nodes(&self, rng: &mut StdRng) -> [usize; NODES] {
+        let mut nodes = std::array::from_fn(|node| node);
+        nodes.shuffle(rng);
+        nodes
     }
 
-    fn reset(&self, chance: &mut StdRng) {
-        let cluster = &self.stage.cluster;
-        let (a, b) = pair(chance);
-        self.note(format!("links between {a} and {b} break"));
+    fn reset_links(&self, rng: &mut StdRng) {
+        let cluster = &self.scenario.cluster;
+        let (a, b) = random_pair(rng);
+        self.record_fault(format!("links between {a} and {b} break"));
         cluster.network.reset(cluster.id(a), cluster.id(b));
     }
 
     /// One clock is wrong for a while. Its node may lead, or be elected meanwhile.
-    async fn wrong_clock(&mut self, chance: &mut StdRng) {
-        let cluster = &self.stage.cluster;
-        let number = chance.random_range(0..NODES);
-        let by_ms = WRONG_CLOCKS_MS[chance.random_range(0..WRONG_CLOCKS_MS.len())];
-        self.note(format!("the clock of {number} is off by {by_ms} ms"));
-        self.stage.saw("wrong clock");
-        cluster.move_clock(number, by_ms);
-        sleep(Duration::from_millis(chance.random_range(500..4_000))).await;
-        if chance.random_bool(0.3) {
-            self.one(chance).await;
+    async fn skew_clock(&mut self, rng: &mut StdRng) {
+        let cluster = &self.scenario.cluster;
+        let node = rng.random_range(0..NODES);
+        let by_ms = CLOCK_SKEWS_MS[rng.random_range(0..CLOCK_SKEWS_MS.len())];
+        self.record_fault(format!("the clock of {node} is off by {by_ms} ms"));
+        self.scenario.count_event("wrong clock");
+        cluster.shift_clock(node, by_ms);
+        sleep(Duration::from_millis(rng.random_range(500..4_000))).await;
+        if rng.random_bool(0.3) {
+            self.crash_one(rng).await;
         }
-        self.note(format!("the clock of {number} is right"));
-        cluster.move_clock(number, -by_ms);
+        self.record_fault(format!("the clock of {node} is right"));
+        cluster.shift_clock(node, -by_ms);
     }
 
     /// Replaces the bad disk by an empty one.
-    async fn wipe(&mut self, chance: &mut StdRng) {
-        if !self.stage.cluster.is_whole() {
+    async fn wipe(&mut self, rng: &mut StdRng) {
+        if !self.scenario.cluster.is_healthy() {
             return;
         }
-        let number = self.bad_disk;
-        self.crash(chance, number);
-        self.note(format!("{number} loses its disk"));
-        self.stage.saw("wiped disk");
-        self.stage.cluster.wipe(number);
-        sleep(Duration::from_millis(chance.random_range(50..1_000))).await;
-        self.back(number).await;
+        let node = self.bad_disk;
+        self.crash(rng, node);
+        self.record_fault(format!("{node} loses its disk"));
+        self.scenario.count_event("wiped disk");
+        self.scenario.cluster.wipe(node);
+        sleep(Duration::from_millis(rng.random_range(50..1_000))).await;
+        self.restart(node).await;
     }
 
     /// Flips a bit of a queued entry on the bad disk.
-    fn flip(&self, chance: &mut StdRng) {
-        let keys = self.stage.cluster.entry_keys(self.bad_disk);
+    fn flip_bit(&self, rng: &mut StdRng) {
+        let keys = self.scenario.cluster.entry_keys(self.bad_disk);
         if keys.is_empty() {
             return;
         }
-        let key = &keys[chance.random_range(0..keys.len())];
-        self.note(format!("a bit flips on the disk of {}", self.bad_disk));
-        self.stage.saw("flipped row");
-        self.stage.cluster.flip_bit(self.bad_disk, key);
+        let key = &keys[rng.random_range(0..keys.len())];
+        self.record_fault(format!("a bit flips on the disk of {}", self.bad_disk));
+        self.scenario.count_event("flipped row");
+        self.scenario.cluster.flip_bit(self.bad_disk, key);
     }
 
-    fn crash(&mut self, chance: &mut StdRng, number: usize) {
-        let cluster = &self.stage.cluster;
-        if !cluster.is_up(number) {
+    fn crash(&mut self, rng: &mut StdRng, node: usize) {
+        let cluster = &self.scenario.cluster;
+        if !cluster.is_up(node) {
             return;
         }
-        let unsynced = cluster.unsynced(number);
-        let keep = chance.random_range(0..=unsynced);
-        self.note(format!(
-            "{number} loses power and keeps {keep} of {unsynced} unsynced batches"
+        let unsynced = cluster.unsynced(node);
+        let keep = rng.random_range(0..=unsynced);
+        self.record_fault(format!(
+            "{node} loses power and keeps {keep} of {unsynced} unsynced batches"
         ));
-        cluster.crash(number, keep);
+        cluster.crash(node, keep);
         self.crashes += 1;
-        self.stage.saw("crash");
+        self.scenario.count_event("crash");
     }
 
-    async fn back(&self, number: usize) {
-        self.stage.cluster.power_on(number).await;
-        self.note(format!("{number} is back"));
+    async fn restart(&self, node: usize) {
+        self.scenario.cluster.power_on(node).await;
+        self.record_fault(format!("{node} is back"));
     }
 
-    fn note(&self, what: String) {
-        self.stage.recorder.fault(what);
+    fn record_fault(&self, description: String) {
+        self.scenario.recorder.record_fault(description);
     }
 }
 
-fn pair(chance: &mut StdRng) -> (usize, usize) {
-    let from = chance.random_range(0..NODES);
-    (from, (from + chance.random_range(1..NODES)) % NODES)
+fn random_pair(rng: &mut StdRng) -> (usize, usize) {
+    let from = rng.random_range(0..NODES);
+    (from, (from + rng.random_range(1..NODES)) % NODES)
 }

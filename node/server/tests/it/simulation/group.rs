@@ -17,11 +17,11 @@ use roost_proto::v1::{
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::client::{self, Account, Line, place};
-use super::scenario::Stage;
+use super::client::{self, Account, ClientConnection, to_message_ref};
+use super::scenario::Scenario;
 
 /// The people. The last one comes and goes.
-pub(super) const PEOPLE: [&str; 4] = [
+pub(super) const MEMBERS: [&str; 4] = [
     "+4915100000011",
     "+4915100000012",
     "+4915100000013",
@@ -29,42 +29,42 @@ pub(super) const PEOPLE: [&str; 4] = [
 ];
 const GROUP: &str = "group.simulated";
 /// The body of the last messages of the first two writers. Nobody gets his own messages, so that one would not be enough.
-const END: &[u8] = b"end";
+const END_MARKER: &[u8] = b"end";
 /// Time limit for a change of the group, before it is repeated.
-const CHANGE_WITHIN: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A session that brings no answer for this long is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// Time between two looks at what the others do.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The group and its people.
-pub(super) struct Circle<'a> {
-    stage: &'a Stage,
-    people: Vec<Account>,
+pub(super) struct GroupWorkload<'a> {
+    scenario: &'a Scenario,
+    members: Vec<Account>,
     group: Group,
     /// Writers who have more to say, and the guest as long as he comes and goes.
-    busy: Cell<usize>,
+    active: Cell<usize>,
     /// Messages that each writer writes.
-    messages: usize,
+    messages_per_writer: usize,
     /// Messages that were sent so far, some of them several times.
     pub(super) sent: Cell<usize>,
 }
 
-impl<'a> Circle<'a> {
+impl<'a> GroupWorkload<'a> {
     /// Creates the group, while all nodes run.
-    pub(super) async fn new(stage: &'a Stage, messages: usize) -> Self {
-        let people = stage.people.clone();
-        let users = PEOPLE.map(str::to_owned);
-        let circle = Self {
-            stage,
-            busy: Cell::new(people.len()),
-            people,
+    pub(super) async fn new(scenario: &'a Scenario, messages: usize) -> Self {
+        let members = scenario.group_members.clone();
+        let users = MEMBERS.map(str::to_owned);
+        let workload = Self {
+            scenario,
+            active: Cell::new(members.len()),
+            members,
             group: Group {
                 address: GROUP.to_owned(),
                 writers: users[..3].to_vec(),
                 guest: users[3].clone(),
             },
-            messages,
+            messages_per_writer: messages,
             sent: Cell::new(0),
         };
         let create = Action::Create(GroupEdit {
@@ -72,13 +72,13 @@ impl<'a> Circle<'a> {
             add: users[1..3].to_vec(),
             ..GroupEdit::default()
         });
-        assert!(circle.propose(0, create).await, "all nodes run");
-        circle
+        assert!(workload.propose(0, create).await, "all nodes run");
+        workload
     }
 
     /// The shard of the group, and those of its writers.
     pub(super) fn shards(&self) -> Vec<ShardId> {
-        let router = self.stage.cluster.router(0).expect("it runs");
+        let router = self.scenario.cluster.router(0).expect("it runs");
         let users = [&self.group.address].into_iter().chain(&self.group.writers);
         let shard = |user: &String| router.shard_of(&UserId::parse(user).expect("a valid name"));
         users.map(shard).collect()
@@ -86,56 +86,65 @@ impl<'a> Circle<'a> {
 
     /// Lets everybody write, listen, come and go. Then compares what they have heard.
     pub(super) async fn run(&self) {
-        let people = self.people.iter().zip(0u64..);
-        let people = people.map(|(account, number)| self.live(account, number));
-        let (people, ()) = futures::join!(join_all(people), self.come_and_go());
+        let members = self.members.iter().zip(0u64..);
+        let members = members.map(|(account, number)| self.run_member(account, number));
+        let (members, ()) = futures::join!(join_all(members), self.toggle_guest());
         let mut sent = BTreeMap::new();
         let mut logs = Vec::new();
-        for person in people {
-            sent.extend(person.sent);
-            logs.push(person.log);
+        for participant in members {
+            sent.extend(participant.sent);
+            logs.push(participant.log);
         }
         let guest = logs.pop().expect("he is the last");
         match self.group.check(&sent, &logs, &guest) {
-            Ok(_) if self.stage.is_over() => self.complain("the members have not heard everything"),
-            Ok(changes) => {
-                self.stage.saw_times("group message", sent.len() as u64);
-                self.stage.saw_times("membership change", changes as u64);
+            Ok(_) if self.scenario.is_past_deadline() => {
+                self.report_violation("the members have not heard everything")
             }
-            Err(error) => self.complain(&error.to_string()),
+            Ok(changes) => {
+                self.scenario
+                    .count_events("group message", sent.len() as u64);
+                self.scenario
+                    .count_events("membership change", changes as u64);
+            }
+            Err(error) => self.report_violation(&error.to_string()),
         }
     }
 
-    fn complain(&self, what: &str) {
-        self.stage.complain(format!("{GROUP}: {what}"));
+    fn report_violation(&self, description: &str) {
+        self.scenario
+            .report_violation(format!("{GROUP}: {description}"));
     }
 
-    async fn live(&self, account: &'a Account, number: u64) -> Person<'_> {
+    async fn run_member(&self, account: &'a Account, number: u64) -> Participant<'_> {
         let is_writer = account.device.user != self.group.guest;
-        let mut person = Person {
-            circle: self,
+        let mut participant = Participant {
+            workload: self,
             account,
-            chance: self.stage.chance(3, number),
+            rng: self.scenario.rng(3, number),
             log: Log::default(),
             sent: BTreeMap::new(),
             cursor: None,
-            left: if is_writer { self.messages } else { 0 },
-            open: None,
-            ends_by: number < 2,
-            ends_left: if number < 2 { 1 } else { 2 },
+            remaining: if is_writer {
+                self.messages_per_writer
+            } else {
+                0
+            },
+            pending: None,
+            must_send_end: number < 2,
+            ends_awaited: if number < 2 { 1 } else { 2 },
         };
-        while !person.is_done() && !self.stage.is_over() {
-            person.session().await;
-            let away = person.chance.random_range(0..2_000);
-            sleep(Duration::from_millis(away)).await;
+        while !participant.is_done() && !self.scenario.is_past_deadline() {
+            participant.run_session().await;
+            let offline_ms = participant.rng.random_range(0..2_000);
+            sleep(Duration::from_millis(offline_ms)).await;
         }
-        person
+        participant
     }
 
     /// Lets the guest come and go as long as the others write. In the end he is a member.
-    async fn come_and_go(&self) {
-        let (mut chance, mut is_member) = (self.stage.chance(4, 0), false);
-        while !self.stage.is_over() && (self.busy.get() > 1 || !is_member) {
+    async fn toggle_guest(&self) {
+        let (mut rng, mut is_member) = (self.scenario.rng(4, 0), false);
+        while !self.scenario.is_past_deadline() && (self.active.get() > 1 || !is_member) {
             is_member = !is_member;
             let guest = vec![self.group.guest.clone()];
             let (add, remove) = if is_member {
@@ -148,60 +157,63 @@ impl<'a> Circle<'a> {
                 remove,
                 ..GroupEdit::default()
             });
-            while !self.stage.is_over() {
-                let node = self.stage.draw_node(&mut chance);
+            while !self.scenario.is_past_deadline() {
+                let node = self.scenario.pick_node(&mut rng);
                 if self.propose(node, change.clone()).await {
                     break;
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
-            sleep(Duration::from_millis(chance.random_range(200..4_000))).await;
+            sleep(Duration::from_millis(rng.random_range(200..4_000))).await;
         }
-        self.busy.set(self.busy.get() - 1);
+        self.active.set(self.active.get() - 1);
     }
 
     /// Whether the group has taken the change.
     async fn propose(&self, node: usize, action: Action) -> bool {
-        let Some(router) = self.stage.cluster.router(node) else {
+        let Some(router) = self.scenario.cluster.router(node) else {
             return false;
         };
         let group = UserId::parse(GROUP).expect("a valid name");
         let command = command::Command::ChangeGroup(ChangeGroup {
             group: GROUP.to_owned(),
-            by: PEOPLE[0].to_owned(),
+            by: MEMBERS[0].to_owned(),
             action: Some(action),
         });
-        let changed = router.propose(router.shard_of(&group), command, CHANGE_WITHIN);
+        let changed = router.propose(router.shard_of(&group), command, CHANGE_TIMEOUT);
         changed.await.is_ok()
     }
 }
 
 /// A member with one device, which listens and writes on the same session.
-struct Person<'a> {
-    circle: &'a Circle<'a>,
+struct Participant<'a> {
+    workload: &'a GroupWorkload<'a>,
     account: &'a Account,
-    chance: StdRng,
+    rng: StdRng,
     log: Log,
     /// Ids of his accepted messages, by their places.
     sent: BTreeMap<u64, String>,
     /// What he has received, over all sessions.
     cursor: Option<Cursor>,
     /// Messages that he has not begun to send.
-    left: usize,
+    remaining: usize,
     /// The message without an answer. It is sent again under the same id.
-    open: Option<Send>,
+    pending: Option<Send>,
     /// He still has to say that it is the end.
-    ends_by: bool,
+    must_send_end: bool,
     /// Last messages of others that he waits for.
-    ends_left: usize,
+    ends_awaited: usize,
 }
 
-impl Person<'_> {
+impl Participant<'_> {
     fn is_done(&self) -> bool {
-        self.left == 0 && self.open.is_none() && !self.ends_by && self.ends_left == 0
+        self.remaining == 0
+            && self.pending.is_none()
+            && !self.must_send_end
+            && self.ends_awaited == 0
     }
 
-    async fn session(&mut self) {
+    async fn run_session(&mut self) {
         let hello = Hello {
             attach: Some(Attach {
                 cursor: self.cursor,
@@ -210,41 +222,43 @@ impl Person<'_> {
             }),
             ..Hello::default()
         };
-        let stage = self.circle.stage;
-        let node = stage.draw_node(&mut self.chance);
-        let Some((mut line, welcome)) = client::connect(stage, node, self.account, hello).await
+        let scenario = self.workload.scenario;
+        let node = scenario.pick_node(&mut self.rng);
+        let Some((mut conn, welcome)) = client::connect(scenario, node, self.account, hello).await
         else {
             return;
         };
-        line.say(client_frame::Frame::Ping(Ping::default()));
-        let (chain, mut position) = (self.chance.random_range(1..u64::MAX), 0);
-        let length = Duration::from_millis(self.chance.random_range(500..12_000));
-        let (until, mut heard) = (Instant::now() + length, Instant::now());
-        let mut speaks_at = Instant::now();
-        let mut must_repeat = self.open.is_some();
+        conn.send_frame(client_frame::Frame::Ping(Ping::default()));
+        let (producer_id, mut position) = (self.rng.random_range(1..u64::MAX), 0);
+        let duration = Duration::from_millis(self.rng.random_range(500..12_000));
+        let (deadline, mut last_activity) = (Instant::now() + duration, Instant::now());
+        let mut next_send_at = Instant::now();
+        let mut must_resend = self.pending.is_some();
         while !self.is_done() {
             let frame = tokio::select! {
                 biased;
-                frame = line.next() => match frame {
+                frame = conn.next_frame() => match frame {
                     Some(frame) => frame,
                     None => return,
                 },
-                () = sleep_until(speaks_at), if self.open.is_none() || must_repeat => {
-                    must_repeat = false;
-                    if self.speak(&line, welcome.server_time_ms, chain, position + 1) {
+                () = sleep_until(next_send_at), if self.pending.is_none() || must_resend => {
+                    must_resend = false;
+                    if self.send_next(&conn, welcome.server_time_ms, producer_id, position + 1) {
                         position += 1;
-                        heard = Instant::now();
+                        last_activity = Instant::now();
                     }
-                    speaks_at += Duration::from_millis(self.chance.random_range(50..2_500));
+                    next_send_at += Duration::from_millis(self.rng.random_range(50..2_500));
                     continue;
                 }
-                () = sleep_until(heard + SILENCE_MAX), if self.open.is_some() => return,
-                () = sleep_until(until) => return,
+                () = sleep_until(last_activity + SILENCE_MAX), if self.pending.is_some() => return,
+                () = sleep_until(deadline) => return,
             };
-            heard = Instant::now();
+            last_activity = Instant::now();
             match frame {
-                server_frame::Frame::Entries(entries) => self.on_entries(&line, entries),
-                server_frame::Frame::Send(response) if !self.on_answer(&response) => return,
+                server_frame::Frame::Entries(entries) => self.handle_entries(&conn, entries),
+                server_frame::Frame::Send(response) if !self.handle_send_response(&response) => {
+                    return;
+                }
                 server_frame::Frame::Goodbye(_) => return,
                 _ => {}
             }
@@ -252,16 +266,22 @@ impl Person<'_> {
     }
 
     /// Sends the next message, or the one without an answer again. False if there is nothing to say.
-    fn speak(&mut self, line: &Line, now_ms: u64, chain: u64, position: u64) -> bool {
-        let busy = &self.circle.busy;
-        let body = match (&self.open, self.left) {
+    fn send_next(
+        &mut self,
+        conn: &ClientConnection,
+        now_ms: u64,
+        producer_id: u64,
+        position: u64,
+    ) -> bool {
+        let active = &self.workload.active;
+        let body = match (&self.pending, self.remaining) {
             (Some(_), _) => None,
             (None, 1..) => Some(&b"hello"[..]),
-            (None, 0) if self.ends_by && busy.get() == 0 => Some(END),
+            (None, 0) if self.must_send_end && active.get() == 0 => Some(END_MARKER),
             (None, 0) => return false,
         };
         if let Some(body) = body {
-            self.open = Some(Send {
+            self.pending = Some(Send {
                 id: format!("{}-{}", self.account.device.user, self.sent.len()),
                 to: GROUP.to_owned(),
                 kind: Kind::Text.into(),
@@ -270,56 +290,57 @@ impl Person<'_> {
                 ..Send::default()
             });
         }
-        let Some(open) = &mut self.open else {
+        let Some(pending) = &mut self.pending else {
             return false;
         };
-        (open.producer_id, open.position) = (chain, position);
-        line.say(client_frame::Frame::Send(open.clone()));
-        self.circle.sent.set(self.circle.sent.get() + 1);
+        (pending.producer_id, pending.position) = (producer_id, position);
+        conn.send_frame(client_frame::Frame::Send(pending.clone()));
+        self.workload.sent.set(self.workload.sent.get() + 1);
         true
     }
 
     /// False if the message must be sent again.
-    fn on_answer(&mut self, response: &SendResponse) -> bool {
+    fn handle_send_response(&mut self, response: &SendResponse) -> bool {
         if response.error.as_ref().is_some_and(|error| error.retryable) {
             return false;
         }
-        let (Some(open), Some(place), Status::Accepted | Status::Delivered) =
-            (self.open.take(), response.message_ref, response.status())
+        let (Some(pending), Some(message_ref), Status::Accepted | Status::Delivered) =
+            (self.pending.take(), response.message_ref, response.status())
         else {
-            self.circle.complain(&format!("rejected: {response:?}"));
+            self.workload
+                .report_violation(&format!("rejected: {response:?}"));
             return false;
         };
-        self.sent.insert(place.seq, open.id);
-        if self.left > 0 {
-            self.left -= 1;
-            let (busy, is_last) = (&self.circle.busy, self.left == 0);
-            busy.set(busy.get() - usize::from(is_last));
+        self.sent.insert(message_ref.seq, pending.id);
+        if self.remaining > 0 {
+            self.remaining -= 1;
+            let (active, is_last) = (&self.workload.active, self.remaining == 0);
+            active.set(active.get() - usize::from(is_last));
         } else {
-            self.ends_by = false;
+            self.must_send_end = false;
         }
         true
     }
 
-    fn on_entries(&mut self, line: &Line, entries: Entries) {
+    fn handle_entries(&mut self, conn: &ClientConnection, entries: Entries) {
         for entry in entries.entries {
-            let at = Cursor {
+            let entry_cursor = Cursor {
                 incarnation: entries.incarnation,
                 seq: entry.seq,
             };
-            if self.cursor.map(place) >= Some(place(at)) {
+            if self.cursor.map(to_message_ref) >= Some(to_message_ref(entry_cursor)) {
                 continue;
             }
-            self.cursor = Some(at);
+            self.cursor = Some(entry_cursor);
             let envelope = entry.envelope.unwrap_or_default();
-            let is_end = envelope.body == END;
-            self.ends_left = self.ends_left.saturating_sub(usize::from(is_end));
-            if let Err(error) = self.circle.group.note(&mut self.log, envelope) {
+            let is_end = envelope.body == END_MARKER;
+            self.ends_awaited = self.ends_awaited.saturating_sub(usize::from(is_end));
+            if let Err(error) = self.workload.group.record(&mut self.log, envelope) {
                 let user = &self.account.device.user;
-                self.circle.complain(&format!("{user}: {error}"));
+                self.workload.report_violation(&format!("{user}: {error}"));
             }
         }
-        line.say(client_frame::Frame::Ack(Ack {
+        conn.send_frame(client_frame::Frame::Ack(Ack {
             cursor: self.cursor,
         }));
     }

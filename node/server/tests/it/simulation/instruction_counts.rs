@@ -1,26 +1,26 @@
 //! A scene whose instructions are counted (docs/PERFORMANCE.md). Messages take the whole path from a client of one node
 //! to a client of another, and receipts come back. The cluster has no faults.
 
-use roost_proto::v1::client_frame::Frame as Said;
-use roost_proto::v1::server_frame::Frame as Heard;
+use roost_proto::v1::client_frame::Frame as ToServer;
+use roost_proto::v1::server_frame::Frame as FromServer;
 use roost_proto::v1::{Ack, Attach, Cursor, Hello, Kind, ReceiptAck, Send, Status};
 
-use super::client::{self, Account, Line};
-use super::scenario::Stage;
+use super::client::{self, Account, ClientConnection};
+use super::scenario::Scenario;
 use super::{plan, run};
 
 const MESSAGES: u64 = 512;
 /// Messages that wait for their answers at the same time.
-const PIPELINE: u64 = 32;
+const IN_FLIGHT_MAX: u64 = 32;
 
 #[test]
-fn messages_go_the_whole_way() {
+fn end_to_end_delivery() {
     let runtime = run::runtime();
-    let stage = runtime.block_on(Stage::set(plan(1)));
+    let scenario = runtime.block_on(Scenario::new(plan(1)));
     // Both users have one device, so no copies are made.
-    let (from, to) = (&stage.cast[5], &stage.cast[4]);
-    let (mut sender, now_ms) = runtime.block_on(connect(&stage, 0, from));
-    let (mut receiver, _) = runtime.block_on(connect(&stage, 1, to));
+    let (from, to) = (&scenario.accounts[5], &scenario.accounts[4]);
+    let (mut sender, now_ms) = runtime.block_on(connect(&scenario, 0, from));
+    let (mut receiver, _) = runtime.block_on(connect(&scenario, 1, to));
     count_instructions(|| {
         runtime.block_on(async {
             tokio::join!(
@@ -38,22 +38,26 @@ fn count_instructions<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Opens a session that receives. Returns it with the node's time.
-pub(super) async fn connect(stage: &Stage, node: usize, account: &Account) -> (Line, u64) {
+pub(super) async fn connect(
+    scenario: &Scenario,
+    node: usize,
+    account: &Account,
+) -> (ClientConnection, u64) {
     loop {
         let hello = Hello {
             attach: Some(Attach::default()),
             ..Hello::default()
         };
         // The node rejects the session while there is no leader yet.
-        if let Some((line, welcome)) = client::connect(stage, node, account, hello).await {
-            return (line, welcome.server_time_ms);
+        if let Some((conn, welcome)) = client::connect(scenario, node, account, hello).await {
+            return (conn, welcome.server_time_ms);
         }
     }
 }
 
 /// The message at this position of its conversation.
-pub(super) fn message(to: &str, position: u64, now_ms: u64) -> Said {
-    Said::Send(Send {
+pub(super) fn message(to: &str, position: u64, now_ms: u64) -> ToServer {
+    ToServer::Send(Send {
         id: format!("m{position}"),
         to: to.to_owned(),
         producer_id: 1,
@@ -66,24 +70,25 @@ pub(super) fn message(to: &str, position: u64, now_ms: u64) -> Said {
 }
 
 /// Sends messages until all of them are delivered.
-async fn send_all(line: &mut Line, to: &str, now_ms: u64) {
-    let say = |line: &Line, position| line.say(message(to, position, now_ms));
-    (1..=PIPELINE).for_each(|position| say(line, position));
-    let (mut next, mut delivered) = (PIPELINE + 1, 0);
+async fn send_all(conn: &mut ClientConnection, to: &str, now_ms: u64) {
+    let send_message =
+        |conn: &ClientConnection, position| conn.send_frame(message(to, position, now_ms));
+    (1..=IN_FLIGHT_MAX).for_each(|position| send_message(conn, position));
+    let (mut next, mut delivered) = (IN_FLIGHT_MAX + 1, 0);
     while delivered < MESSAGES {
-        match line.next().await {
-            Some(Heard::Send(response)) => {
+        match conn.next_frame().await {
+            Some(FromServer::Send(response)) => {
                 assert_eq!(response.status(), Status::Accepted, "{response:?}");
                 if next <= MESSAGES {
-                    say(line, next);
+                    send_message(conn, next);
                     next += 1;
                 }
             }
-            Some(Heard::Receipts(receipts)) => {
+            Some(FromServer::Receipts(receipts)) => {
                 let last = receipts.receipts.last().expect("there are some");
                 delivered = last.up_to_seq;
                 let revision = last.revision;
-                line.say(Said::ReceiptAck(ReceiptAck { revision }));
+                conn.send_frame(ToServer::ReceiptAck(ReceiptAck { revision }));
             }
             other => panic!("unexpected {other:?}"),
         }
@@ -91,20 +96,20 @@ async fn send_all(line: &mut Line, to: &str, now_ms: u64) {
 }
 
 /// Receives and acknowledges.
-async fn receive_all(line: &mut Line) {
+async fn receive_all(conn: &mut ClientConnection) {
     let mut acked = 0;
     while acked < MESSAGES {
-        match line.next().await {
-            Some(Heard::Entries(entries)) => {
+        match conn.next_frame().await {
+            Some(FromServer::Entries(entries)) => {
                 let cursor = Cursor {
                     incarnation: entries.incarnation,
                     seq: entries.entries.last().expect("there are some").seq,
                 };
-                line.say(Said::Ack(Ack {
+                conn.send_frame(ToServer::Ack(Ack {
                     cursor: Some(cursor),
                 }));
             }
-            Some(Heard::Ack(response)) => acked = response.cursor.expect("it is sound").seq,
+            Some(FromServer::Ack(response)) => acked = response.cursor.expect("it is sound").seq,
             other => panic!("unexpected {other:?}"),
         }
     }

@@ -42,7 +42,7 @@ pub(crate) mod subprocess;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use run::{Plan, Slant, Told};
+use run::{FaultBias, Plan, RunResult};
 
 /// Seeds of a quick run; `cargo xtask test` takes more.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
@@ -50,9 +50,9 @@ const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
 const ACCEPTED_MIN: u64 = 200;
 const CRASHES_MIN: u64 = 5;
 /// Virtual time after which clients give up, seconds.
-const LIMIT_S: u64 = 300;
+const CLIENT_TIMEOUT_S: u64 = 300;
 /// Events that the seeds together must meet.
-const MET: [&str; 13] = [
+const REQUIRED_EVENTS: [&str; 13] = [
     "election",
     "lost vote",
     "log truncation",
@@ -71,39 +71,42 @@ const MET: [&str; 13] = [
 /// Goal: no accepted message is lost, duplicated, out of order or ticked wrongly, and replicas never differ. Method:
 /// see the module.
 #[test]
-fn every_seed_keeps_every_promise() {
-    if subprocess::play() {
+fn every_seed_upholds_all_guarantees() {
+    if subprocess::run_if_child() {
         return;
     }
-    let (seeds, began) = (seeds(), Instant::now());
+    let (seeds, started) = (seeds(), Instant::now());
     let plans: Vec<Plan> = seeds.iter().map(|&seed| plan(seed)).collect();
-    let mut seen: BTreeMap<String, u64> = BTreeMap::new();
-    let (mut accepted, mut virtual_s, mut failed) = (0, 0, Vec::new());
-    subprocess::run_all(&plans, None, |told| {
-        match told {
-            Ok(told) => {
-                for (what, times) in &told.seen {
-                    *seen.entry(what.clone()).or_default() += times;
+    let mut event_counts: BTreeMap<String, u64> = BTreeMap::new();
+    let (mut accepted, mut virtual_s, mut failures) = (0, 0, Vec::new());
+    subprocess::run_all(&plans, None, |result| {
+        match result {
+            Ok(result) => {
+                for (event, count) in &result.seen {
+                    *event_counts.entry(event.clone()).or_default() += count;
                 }
-                accepted += told.accepted;
-                virtual_s += told.virtual_time.as_secs();
-                failed.extend(judge(&told));
+                accepted += result.accepted;
+                virtual_s += result.virtual_time.as_secs();
+                failures.extend(describe_failure(&result));
             }
-            Err(error) => failed.push(error),
+            Err(error) => failures.push(error),
         }
         true
     });
-    let counts: Vec<String> = seen.iter().map(|(what, n)| format!("{what} {n}")).collect();
+    let counts: Vec<String> = event_counts
+        .iter()
+        .map(|(event, n)| format!("{event} {n}"))
+        .collect();
     println!(
         "{} seeds: {accepted} accepted, {virtual_s} virtual s in {:.0} s; {}",
         seeds.len(),
-        began.elapsed().as_secs_f64(),
+        started.elapsed().as_secs_f64(),
         counts.join(", ")
     );
-    assert!(failed.is_empty(), "{}", failed.join("\n\n"));
-    let missing: Vec<_> = MET
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+    let missing: Vec<_> = REQUIRED_EVENTS
         .iter()
-        .filter(|what| seen.get(**what).is_none_or(|times| *times == 0))
+        .filter(|event| event_counts.get(**event).is_none_or(|count| *count == 0))
         .collect();
     // A single seed is run to investigate it, and need not meet everything.
     assert!(
@@ -115,8 +118,8 @@ fn every_seed_keeps_every_promise() {
 /// Goal: a seed is enough to repeat a run. Method: run it in two processes. The histories and every byte on every disk
 /// are the same, and those of another seed are not.
 #[test]
-fn one_seed_gives_the_same_run_twice() {
-    let digest = |seed| subprocess::run_one(plan(seed), None).map(|told| told.digest);
+fn same_seed_reproduces_same_run() {
+    let digest = |seed| subprocess::run_one(plan(seed), None).map(|result| result.digest);
     for seed in [1, 2, 3] {
         let first = digest(seed).expect("it runs");
         assert_eq!(
@@ -130,21 +133,23 @@ fn one_seed_gives_the_same_run_twice() {
 
 /// Goal: the simulation can fail. Method: disks report syncs that they do not do, until an accepted message is lost.
 #[test]
-fn disks_that_lie_are_noticed() {
-    let lying = |seed| Plan {
+fn detects_disks_that_skip_syncs() {
+    let without_syncs = |seed| Plan {
         disks_lie: true,
         limit_s: 60,
         ..plan(seed)
     };
-    let plans: Vec<Plan> = SEEDS.map(lying).collect();
-    let mut noticed = false;
-    subprocess::run_all(&plans, None, |told| {
-        let lost = ["Lost", "TwoAnswers", "RemovedEarly"];
-        let told = told.map(|told| told.found).unwrap_or_default();
-        noticed |= told.iter().any(|found| lost.contains(&found.kind.as_str()));
-        !noticed
+    let plans: Vec<Plan> = SEEDS.map(without_syncs).collect();
+    let mut detected = false;
+    subprocess::run_all(&plans, None, |result| {
+        let loss_kinds = ["Lost", "ConflictingResponses", "RemovedEarly"];
+        let result = result.map(|result| result.found).unwrap_or_default();
+        detected |= result
+            .iter()
+            .any(|found| loss_kinds.contains(&found.kind.as_str()));
+        !detected
     });
-    assert!(noticed, "unsynced writes were lost, and no check noticed");
+    assert!(detected, "unsynced writes were lost, and no check noticed");
 }
 
 /// The usual plan of a seed.
@@ -153,42 +158,42 @@ pub(crate) fn plan(seed: u64) -> Plan {
         seed,
         disks_lie: false,
         slant: match seed % 10 {
-            1 => Slant::Lonely,
-            2 => Slant::Torn,
-            3 => Slant::Emptied,
-            4 | 7 => Slant::Moved,
-            _ => Slant::None,
+            1 => FaultBias::Lonely,
+            2 => FaultBias::Torn,
+            3 => FaultBias::Emptied,
+            4 | 7 => FaultBias::Moved,
+            _ => FaultBias::None,
         },
-        limit_s: LIMIT_S,
+        limit_s: CLIENT_TIMEOUT_S,
     }
 }
 
 /// What is wrong with a run, and the command that repeats it.
-fn judge(told: &Told) -> Option<String> {
-    let again = format!(
-        "again: ROOST_SIMULATION_SEEDS={} cargo test --profile fast -p roost --test it simulation::every -- --nocapture",
-        told.seed
+fn describe_failure(result: &RunResult) -> Option<String> {
+    let repro_command = format!(
+        "again: ROOST_SIMULATION_SEEDS={} cargo test --profile fast -p roost-server --test it simulation::every -- --nocapture",
+        result.seed
     );
-    if !told.found.is_empty() {
-        let found: Vec<String> = told
+    if !result.found.is_empty() {
+        let found: Vec<String> = result
             .found
             .iter()
             .map(|found| format!("{}: {}", found.kind, found.what))
             .collect();
         return Some(format!(
-            "seed {}: {} violations; the whole history is in {:?}\n{}\n{}\n{again}",
-            told.seed,
+            "seed {}: {} violations; the whole history is in {:?}\n{}\n{}\n{repro_command}",
+            result.seed,
             found.len(),
-            told.history,
+            result.history,
             found.join("\n"),
-            told.about.join("\n"),
+            result.about.join("\n"),
         ));
     }
-    let crashes = told.seen.get("crash").copied().unwrap_or(0);
-    (told.accepted < ACCEPTED_MIN || crashes < CRASHES_MIN).then(|| {
+    let crashes = result.seen.get("crash").copied().unwrap_or(0);
+    (result.accepted < ACCEPTED_MIN || crashes < CRASHES_MIN).then(|| {
         format!(
-            "seed {} did too little: {} accepted, {crashes} crashes\n{again}",
-            told.seed, told.accepted
+            "seed {} did too little: {} accepted, {crashes} crashes\n{repro_command}",
+            result.seed, result.accepted
         )
     })
 }

@@ -12,54 +12,59 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, NODES, SHARDS};
 use super::plan;
-use super::scenario::Stage;
+use super::scenario::Scenario;
 
 /// Longer than it takes links to break and leaders to be elected.
-const SETTLED: Duration = Duration::from_secs(5);
-const SOON: Duration = Duration::from_secs(1);
-const LIMIT: Duration = Duration::from_secs(20);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+const LATENCY_LIMIT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Goal: any node serves any shard that has a majority, even if its leader can only be reached through another node.
 /// Found by the fault `bridge` under full load: clients of the wrong node waited for as long as the fault lasted.
 #[test]
-fn a_leader_that_only_others_reach_is_asked_through_them() {
+fn unreachable_leader_is_reached_through_third_node() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .expect("a runtime of one thread needs nothing");
     runtime.block_on(async {
-        let stage = Stage::set(plan(1)).await;
-        let cluster = &stage.cluster;
-        sleep(SETTLED).await;
-        cluster.network.part(cluster.id(0), cluster.id(1));
+        let scenario = Scenario::new(plan(1)).await;
+        let cluster = &scenario.cluster;
+        sleep(SETTLE_TIME).await;
+        cluster.network.partition(cluster.id(0), cluster.id(1));
         // Requests in progress when the links are cut are sent again when the links break.
-        for (took, what) in ask_all(cluster).await {
-            assert!(took < Network::BREAK_AFTER + SOON, "{what}: {took:?}");
+        for (latency, label) in request_all_shards(cluster).await {
+            assert!(
+                latency < Network::BREAK_AFTER + LATENCY_LIMIT,
+                "{label}: {latency:?}"
+            );
         }
-        sleep(SETTLED).await;
-        let beyond = (0..SHARDS).filter(|&shard| cluster.leader(ShardId(shard)) != Some(2));
+        sleep(SETTLE_TIME).await;
+        let partitioned = (0..SHARDS).filter(|&shard| cluster.leader(ShardId(shard)) != Some(2));
         assert!(
-            beyond.count() > 0,
+            partitioned.count() > 0,
             "some are led by a node that another does not see"
         );
-        for (took, what) in ask_all(cluster).await {
-            assert!(took < SOON, "{what}: {took:?}");
+        for (latency, label) in request_all_shards(cluster).await {
+            assert!(latency < LATENCY_LIMIT, "{label}: {latency:?}");
         }
     });
 }
 
 /// Every node asks every shard, all at once. Returns how long each request took.
-async fn ask_all(cluster: &Cluster) -> Vec<(Duration, String)> {
+async fn request_all_shards(cluster: &Cluster) -> Vec<(Duration, String)> {
     let pairs = (0..NODES).flat_map(|node| (0..SHARDS).map(move |shard| (node, shard)));
-    let asked = pairs.map(async |(node, shard)| {
-        let (router, asked) = (cluster.router(node).expect("it runs"), Instant::now());
-        let response = router.propose(ShardId(shard), message(), LIMIT).await;
-        let what = format!("node {node}, shard {shard}");
-        assert!(response.is_ok(), "{what}: {response:?}");
-        (asked.elapsed(), what)
+    let pending = pairs.map(async |(node, shard)| {
+        let (router, pending) = (cluster.router(node).expect("it runs"), Instant::now());
+        let response = router
+            .propose(ShardId(shard), message(), REQUEST_TIMEOUT)
+            .await;
+        let label = format!("node {node}, shard {shard}");
+        assert!(response.is_ok(), "{label}: {response:?}");
+        (pending.elapsed(), label)
     });
-    join_all(asked).await
+    join_all(pending).await
 }
 
 /// A message to a user that does not exist. The shard's leader rejects it.

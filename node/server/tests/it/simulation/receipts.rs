@@ -3,33 +3,33 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use roost_chaos_tests::history::{Place, Tick};
+use roost_chaos_tests::history::{DeliveryStatus, MessageRef};
 use roost_proto::v1::{Range, Receipt, Status};
 
 /// Marks by recipient. Accounts exist for the whole run, so each queue has one incarnation.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Marks(BTreeMap<String, OfPeer>);
+pub(super) struct Watermarks(BTreeMap<String, PeerWatermarks>);
 
 #[derive(Clone, Debug, Default)]
-struct OfPeer {
-    delivered: Option<Place>,
-    read: Option<Place>,
+struct PeerWatermarks {
+    delivered: Option<MessageRef>,
+    read: Option<MessageRef>,
     /// Incarnation and seqs. The report of an expiry comes before a watermark that covers it.
     expired: Vec<(u64, RangeInclusive<u64>)>,
 }
 
-impl Marks {
+impl Watermarks {
     /// Adds a receipt. Returns false if its status does not belong in a receipt.
-    pub(super) fn note(&mut self, receipt: &Receipt) -> bool {
+    pub(super) fn record(&mut self, receipt: &Receipt) -> bool {
         let peer = self.0.entry(receipt.peer.clone()).or_default();
-        let place = Some(Place {
+        let up_to = Some(MessageRef {
             incarnation: receipt.incarnation,
             seq: receipt.up_to_seq,
         });
         let seqs = |range: &Range| (receipt.incarnation, range.first..=range.last);
         match receipt.status() {
-            Status::Delivered => peer.delivered = peer.delivered.max(place),
-            Status::Read => peer.read = peer.read.max(place),
+            Status::Delivered => peer.delivered = peer.delivered.max(up_to),
+            Status::Read => peer.read = peer.read.max(up_to),
             Status::Expired => peer.expired.extend(receipt.ranges.iter().map(seqs)),
             _ => return false,
         }
@@ -37,20 +37,22 @@ impl Marks {
     }
 
     /// The tick of a message according to these marks.
-    pub(super) fn tick(&self, to: &str, at: Place) -> Option<Tick> {
+    pub(super) fn status(&self, to: &str, message_ref: MessageRef) -> Option<DeliveryStatus> {
         let peer = self.0.get(to)?;
-        let covers = |mark: Option<Place>| {
-            mark.is_some_and(|mark| mark.incarnation == at.incarnation && mark >= at)
+        let covers = |watermark: Option<MessageRef>| {
+            watermark.is_some_and(|watermark| {
+                watermark.incarnation == message_ref.incarnation && watermark >= message_ref
+            })
         };
-        let names = |(incarnation, seqs): &(u64, RangeInclusive<u64>)| {
-            *incarnation == at.incarnation && seqs.contains(&at.seq)
+        let contains = |(incarnation, seqs): &(u64, RangeInclusive<u64>)| {
+            *incarnation == message_ref.incarnation && seqs.contains(&message_ref.seq)
         };
-        if peer.expired.iter().any(names) {
-            Some(Tick::Expired)
+        if peer.expired.iter().any(contains) {
+            Some(DeliveryStatus::Expired)
         } else if covers(peer.read) {
-            Some(Tick::Read)
+            Some(DeliveryStatus::Read)
         } else {
-            covers(peer.delivered).then_some(Tick::Delivered)
+            covers(peer.delivered).then_some(DeliveryStatus::Delivered)
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use roost_chaos_tests::history::{ClientRun, Device, Digest, Event, Place};
+use roost_chaos_tests::history::{ClientId, Device, Digest, Event, MessageRef};
 use roost_messaging::session::WINDOW_ENTRIES_MAX;
 use roost_proto::v1::{
     Ack, AckResponse, Attach, Code, Cursor, Entries, Entry, Epoch, Hello, Ping, Range, ReadMark,
@@ -14,56 +14,56 @@ use roost_proto::v1::{
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::client::{self, Account, Line, place};
-use super::scenario::Stage;
+use super::client::{self, Account, ClientConnection, to_message_ref};
+use super::scenario::Scenario;
 
 /// Maximum number of sessions of one client.
 const SESSIONS_MAX: usize = 3;
 /// Share of sessions that last until the device has everything, however often their node attaches them again.
-const STAYS: f64 = 0.25;
+const LONG_SESSION_PROBABILITY: f64 = 0.25;
 /// Share of committed acknowledgements that are followed by one of an entry that was never handed out.
-const LIES: f64 = 0.05;
+const INVALID_ACK_PROBABILITY: f64 = 0.05;
 /// Time between two checks whether the device has everything.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// In a quiet cluster a session gets everything that is there within this time.
-const PROMPT: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Receives until the device has everything.
-pub(super) async fn run(stage: &Stage, account: &Account, number: u64) {
-    let mut listener = Listener {
-        chance: stage.chance(2, number),
-        stage,
+pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
+    let mut receiver = Receiver {
+        rng: scenario.rng(2, number),
+        scenario,
         account,
-        kept: None,
+        saved_cursor: None,
         seen: BTreeSet::new(),
     };
-    while !listener.is_done() {
-        if stage.is_over() {
-            stage.complain(format!("{} has not got everything", account.device));
+    while !receiver.is_done() {
+        if scenario.is_past_deadline() {
+            scenario.report_violation(format!("{} has not got everything", account.device));
             break;
         }
-        listener.client().await;
-        let away = Duration::from_millis(listener.chance.random_range(0..3_000));
-        sleep(away).await;
+        receiver.run_client().await;
+        let offline_time = Duration::from_millis(receiver.rng.random_range(0..3_000));
+        sleep(offline_time).await;
     }
-    listener.acknowledge_all().await;
-    stage.recorder.record(Event::Drained {
+    receiver.acknowledge_all().await;
+    scenario.recorder.record(Event::Drained {
         device: account.device.clone(),
     });
 }
 
-struct Listener<'a> {
-    stage: &'a Stage,
+struct Receiver<'a> {
+    scenario: &'a Scenario,
     account: &'a Account,
-    chance: StdRng,
+    rng: StdRng,
     /// The device has everything up to here, whichever of its clients received it.
-    kept: Option<Cursor>,
-    seen: BTreeSet<Place>,
+    saved_cursor: Option<Cursor>,
+    seen: BTreeSet<MessageRef>,
 }
 
 /// One run of the client.
-struct Run {
-    client: ClientRun,
+struct ClientState {
+    client: ClientId,
     cursor: Option<Cursor>,
     /// The epoch of its first session.
     epoch: Option<Epoch>,
@@ -72,63 +72,71 @@ struct Run {
     /// The sender of the last message. Read marks follow committed acknowledgements.
     last_from: Option<String>,
     /// An acknowledgement of an entry that was never handed out.
-    lie: Option<Cursor>,
+    invalid_ack: Option<Cursor>,
 }
 
-impl Listener<'_> {
+impl Receiver<'_> {
     /// Whether the device has everything, and the sender that relies on its receipts has them.
     fn is_done(&self) -> bool {
-        let settled = || self.stage.settled.borrow().contains(&self.account.device);
-        self.has_all() && (self.account.watches || settled())
+        let settled = || {
+            self.scenario
+                .settled
+                .borrow()
+                .contains(&self.account.device)
+        };
+        self.has_all_messages() && (self.account.watches_receipts || settled())
     }
 
-    fn has_all(&self) -> bool {
-        self.stage.senders_left.get() == 0 && !self.misses_something()
+    fn has_all_messages(&self) -> bool {
+        self.scenario.active_senders.get() == 0 && !self.is_missing_messages()
     }
 
-    fn misses_something(&self) -> bool {
-        let recorder = &self.stage.recorder;
-        recorder.misses(&self.account.device.user, &self.seen)
+    fn is_missing_messages(&self) -> bool {
+        let recorder = &self.scenario.recorder;
+        recorder.has_undelivered(&self.account.device.user, &self.seen)
     }
 
-    async fn client(&mut self) {
-        let cursor = self.kept.filter(|_| self.chance.random_bool(0.6));
-        let mut run = self.start(cursor);
-        for _ in 0..self.chance.random_range(1..=SESSIONS_MAX) {
-            let stays = self.chance.random_bool(STAYS);
-            let length = if stays {
+    async fn run_client(&mut self) {
+        let cursor = self.saved_cursor.filter(|_| self.rng.random_bool(0.6));
+        let mut run = self.start_client(cursor);
+        for _ in 0..self.rng.random_range(1..=SESSIONS_MAX) {
+            let is_long = self.rng.random_bool(LONG_SESSION_PROBABILITY);
+            let duration = if is_long {
                 Duration::from_secs(100)
             } else {
-                Duration::from_millis(self.chance.random_range(200..6_000))
+                Duration::from_millis(self.rng.random_range(200..6_000))
             };
-            self.session(&mut run, Instant::now() + length).await;
+            self.run_session(&mut run, Instant::now() + duration).await;
         }
     }
 
-    fn start(&mut self, cursor: Option<Cursor>) -> Run {
+    fn start_client(&mut self, cursor: Option<Cursor>) -> ClientState {
         let device = &self.account.device;
-        Run {
-            client: self.stage.recorder.start_client(device, cursor.map(place)),
+        ClientState {
+            client: self
+                .scenario
+                .recorder
+                .start_client(device, cursor.map(to_message_ref)),
             cursor,
             epoch: None,
             acked: None,
             last_from: None,
-            lie: None,
+            invalid_ack: None,
         }
     }
 
-    async fn connect(&mut self, run: &mut Run) -> Option<Line> {
+    async fn connect(&mut self, run: &mut ClientState) -> Option<ClientConnection> {
         // A cursor in `hello` is an acknowledgement too.
         if let Some(cursor) = run.cursor {
-            self.stage.recorder.record(Event::AckCalled {
+            self.scenario.recorder.record(Event::AckCalled {
                 client: run.client,
-                cursor: place(cursor),
+                cursor: to_message_ref(cursor),
             });
         }
         let hello = Hello {
             attach: Some(Attach {
                 cursor: run.cursor,
-                window_entries: self.chance.random_range(0..=8),
+                window_entries: self.rng.random_range(0..=8),
                 window_bytes: 0,
                 client: run.epoch,
                 on_first_frame: true,
@@ -136,62 +144,64 @@ impl Listener<'_> {
             }),
             ..Hello::default()
         };
-        let node = self.stage.draw_node(&mut self.chance);
-        let connected = client::connect(self.stage, node, self.account, hello).await;
-        let Some((line, welcome)) = connected else {
-            sleep(Duration::from_millis(self.chance.random_range(20..300))).await;
+        let node = self.scenario.pick_node(&mut self.rng);
+        let connected = client::connect(self.scenario, node, self.account, hello).await;
+        let Some((conn, welcome)) = connected else {
+            sleep(Duration::from_millis(self.rng.random_range(20..300))).await;
             return None;
         };
         run.epoch = run.epoch.or(welcome.epoch);
-        line.say(client_frame::Frame::Ping(Ping::default()));
+        conn.send_frame(client_frame::Frame::Ping(Ping::default()));
         if let Some(cursor) = run.cursor {
-            self.committed(run, cursor);
+            self.record_ack_committed(run, cursor);
         }
-        Some(line)
+        Some(conn)
     }
 
-    async fn session(&mut self, run: &mut Run, until: Instant) {
-        let Some(mut line) = self.connect(run).await else {
+    async fn run_session(&mut self, run: &mut ClientState, deadline: Instant) {
+        let Some(mut conn) = self.connect(run).await else {
             return;
         };
         run.acked = None;
-        run.lie = None;
-        let mut came = Instant::now();
+        run.invalid_ack = None;
+        let mut last_frame_at = Instant::now();
         loop {
             let frame = tokio::select! {
                 biased;
-                frame = line.next() => frame,
-                () = sleep_until(until) => return,
-                () = sleep(LOOK) => {
+                frame = conn.next_frame() => frame,
+                () = sleep_until(deadline) => return,
+                () = sleep(POLL_INTERVAL) => {
                     if self.is_done() {
                         return;
                     }
-                    let waits = self.misses_something() && came.elapsed() >= PROMPT;
-                    if waits && self.stage.is_quiet_for(PROMPT) {
-                        return self.complain(&"nothing, though there is something to tell");
+                    let is_stalled = self.is_missing_messages() && last_frame_at.elapsed() >= DELIVERY_TIMEOUT;
+                    if is_stalled && self.scenario.is_fault_free_for(DELIVERY_TIMEOUT) {
+                        return self.report_unexpected(&"nothing, though there is something to tell");
                     }
-                    self.ack(run, &line);
+                    self.ack(run, &conn);
                     continue;
                 }
             };
-            came = Instant::now();
+            last_frame_at = Instant::now();
             match frame {
-                Some(server_frame::Frame::Entries(entries)) => self.on_entries(run, &line, entries),
-                Some(server_frame::Frame::Ack(response)) => self.on_ack(run, &line, &response),
-                Some(server_frame::Frame::Read(response)) => self.on_read(run, &response),
+                Some(server_frame::Frame::Entries(entries)) => {
+                    self.handle_entries(run, &conn, entries)
+                }
+                Some(server_frame::Frame::Ack(response)) => self.handle_ack(run, &conn, &response),
+                Some(server_frame::Frame::Read(response)) => self.handle_read(run, &response),
                 Some(server_frame::Frame::Receipts(receipts)) => {
-                    self.on_receipts(&line, &receipts);
+                    self.handle_receipts(&conn, &receipts);
                 }
                 Some(server_frame::Frame::Pong(_)) => {}
                 Some(server_frame::Frame::Goodbye(goodbye)) => {
                     let error = goodbye.error.unwrap_or_default();
                     // This includes a displaced session: a device has one client at a time here.
                     if !error.retryable {
-                        self.complain(&error);
+                        self.report_unexpected(&error);
                     }
                     return;
                 }
-                Some(other) => return self.complain(&other),
+                Some(other) => return self.report_unexpected(&other),
                 None => return,
             }
         }
@@ -199,10 +209,10 @@ impl Listener<'_> {
 
     /// Entries arrive at least once. A client that keeps its cursor takes each of them once. Expired ranges are merged
     /// with the entries in the order of their numbers.
-    fn on_entries(&mut self, run: &mut Run, line: &Line, entries: Entries) {
+    fn handle_entries(&mut self, run: &mut ClientState, conn: &ClientConnection, entries: Entries) {
         let incarnation = entries.incarnation;
         let own = entries.own;
-        let why = |range: &Range| {
+        let reason = |range: &Range| {
             if own.contains(range) {
                 "own message"
             } else {
@@ -212,24 +222,27 @@ impl Listener<'_> {
         let mut skipped = entries.skipped.into_iter().peekable();
         for entry in entries.entries {
             while let Some(range) = skipped.next_if(|range| range.first < entry.seq) {
-                self.skip(run, incarnation, range, why(&range));
+                self.skip_range(run, incarnation, range, reason(&range));
             }
-            self.take(run, incarnation, entry);
+            self.consume_entry(run, incarnation, entry);
         }
         for range in skipped {
-            self.skip(run, incarnation, range, why(&range));
+            self.skip_range(run, incarnation, range, reason(&range));
         }
-        if self.chance.random_bool(0.7) {
-            self.ack(run, line);
+        if self.rng.random_bool(0.7) {
+            self.ack(run, conn);
         }
     }
 
-    fn take(&mut self, run: &mut Run, incarnation: u64, entry: Entry) {
-        let at = Cursor {
+    fn consume_entry(&mut self, run: &mut ClientState, incarnation: u64, entry: Entry) {
+        let position = Cursor {
             incarnation,
             seq: entry.seq,
         };
-        if run.cursor.is_some_and(|cursor| place(at) <= place(cursor)) {
+        if run
+            .cursor
+            .is_some_and(|cursor| to_message_ref(position) <= to_message_ref(cursor))
+        {
             return;
         }
         let envelope = entry.envelope.expect("an entry has an envelope");
@@ -238,11 +251,11 @@ impl Listener<'_> {
             assert_eq!(envelope.from, self.account.device.user);
             assert_ne!(envelope.device, self.account.device.device);
             let (first, last) = (entry.seq, entry.seq);
-            return self.skip(run, incarnation, Range { first, last }, "copy");
+            return self.skip_range(run, incarnation, Range { first, last }, "copy");
         }
-        self.stage.recorder.record(Event::Delivered {
+        self.scenario.recorder.record(Event::Delivered {
             client: run.client,
-            place: place(at),
+            place: to_message_ref(position),
             from: Device {
                 user: envelope.from.clone(),
                 device: envelope.device,
@@ -251,93 +264,109 @@ impl Listener<'_> {
             body: Digest::of(&envelope.body),
         });
         run.last_from = Some(envelope.from);
-        self.seen.insert(place(at));
-        self.keep(run, at);
+        self.seen.insert(to_message_ref(position));
+        self.advance_cursor(run, position);
     }
 
-    fn skip(&mut self, run: &mut Run, incarnation: u64, range: Range, why: &'static str) {
-        let known = run.cursor.map_or(0, |cursor| cursor.seq);
-        let first = range.first.max(known + 1);
+    fn skip_range(
+        &mut self,
+        run: &mut ClientState,
+        incarnation: u64,
+        range: Range,
+        reason: &'static str,
+    ) {
+        let cursor_seq = run.cursor.map_or(0, |cursor| cursor.seq);
+        let first = range.first.max(cursor_seq + 1);
         if first > range.last {
             return;
         }
-        let at = |seq| Cursor { incarnation, seq };
-        self.stage.recorder.record(Event::Skipped {
+        let position = |seq| Cursor { incarnation, seq };
+        self.scenario.recorder.record(Event::Skipped {
             client: run.client,
-            first: place(at(first)),
+            first: to_message_ref(position(first)),
             last: range.last,
         });
         self.seen
-            .extend((first..=range.last).map(|seq| place(at(seq))));
-        self.stage.saw(why);
-        self.keep(run, at(range.last));
+            .extend((first..=range.last).map(|seq| to_message_ref(position(seq))));
+        self.scenario.count_event(reason);
+        self.advance_cursor(run, position(range.last));
     }
 
-    fn keep(&mut self, run: &mut Run, at: Cursor) {
-        run.cursor = Some(at);
-        if self.kept.map(place) < Some(place(at)) {
-            self.kept = Some(at);
+    fn advance_cursor(&mut self, run: &mut ClientState, position: Cursor) {
+        run.cursor = Some(position);
+        if self.saved_cursor.map(to_message_ref) < Some(to_message_ref(position)) {
+            self.saved_cursor = Some(position);
         }
     }
 
     /// Passes receipts on to the device's sender, and acknowledges them sometimes.
-    fn on_receipts(&mut self, line: &Line, receipts: &Receipts) {
+    fn handle_receipts(&mut self, conn: &ClientConnection, receipts: &Receipts) {
         let device = &self.account.device;
         if receipts.missed_up_to > 0 {
-            self.stage.missed.borrow_mut().insert(device.clone());
+            self.scenario
+                .missed_receipts
+                .borrow_mut()
+                .insert(device.clone());
         }
-        let mut all = self.stage.receipts.borrow_mut();
-        let marks = all.entry(device.clone()).or_default();
+        let mut by_device = self.scenario.receipts.borrow_mut();
+        let watermarks = by_device.entry(device.clone()).or_default();
         for receipt in &receipts.receipts {
-            if !marks.note(receipt) {
-                self.complain(receipt);
+            if !watermarks.record(receipt) {
+                self.report_unexpected(receipt);
             }
         }
         let last = receipts.receipts.last();
         let revision = last
             .map_or(0, |last| last.revision)
             .max(receipts.missed_up_to);
-        if self.chance.random_bool(0.3) {
-            line.say(client_frame::Frame::ReceiptAck(ReceiptAck { revision }));
+        if self.rng.random_bool(0.3) {
+            conn.send_frame(client_frame::Frame::ReceiptAck(ReceiptAck { revision }));
         }
     }
 
     /// Acknowledges what has arrived, unless that is done.
-    fn ack(&self, run: &mut Run, line: &Line) {
-        if run.cursor.map(place) <= run.acked.map(place) {
+    fn ack(&self, run: &mut ClientState, conn: &ClientConnection) {
+        if run.cursor.map(to_message_ref) <= run.acked.map(to_message_ref) {
             return;
         }
         run.acked = run.cursor;
         let Some(cursor) = run.cursor else {
             return;
         };
-        self.stage.recorder.record(Event::AckCalled {
+        self.scenario.recorder.record(Event::AckCalled {
             client: run.client,
-            cursor: place(cursor),
+            cursor: to_message_ref(cursor),
         });
         let ack = Ack {
             cursor: Some(cursor),
         };
-        line.say(client_frame::Frame::Ack(ack));
+        conn.send_frame(client_frame::Frame::Ack(ack));
     }
 
     /// Acknowledges an entry that the device never got, as a broken client might.
-    fn lie(&self, run: &mut Run, line: &Line) {
+    fn send_invalid_ack(&self, run: &mut ClientState, conn: &ClientConnection) {
         if let Some(cursor) = run.cursor
-            && run.lie.is_none()
+            && run.invalid_ack.is_none()
         {
             // Beyond every window, because entries on their way to the device may be acknowledged.
             let seq = cursor.seq + u64::from(WINDOW_ENTRIES_MAX) + 1;
-            run.lie = Some(Cursor { seq, ..cursor });
-            line.say(client_frame::Frame::Ack(Ack { cursor: run.lie }));
+            run.invalid_ack = Some(Cursor { seq, ..cursor });
+            conn.send_frame(client_frame::Frame::Ack(Ack {
+                cursor: run.invalid_ack,
+            }));
         }
     }
 
-    fn on_ack(&mut self, run: &mut Run, line: &Line, response: &AckResponse) {
-        let lied = run.lie.is_some() && response.cursor == run.lie;
+    fn handle_ack(
+        &mut self,
+        run: &mut ClientState,
+        conn: &ClientConnection,
+        response: &AckResponse,
+    ) {
+        let is_invalid_ack = run.invalid_ack.is_some() && response.cursor == run.invalid_ack;
         let cursor = match (&response.error, response.cursor) {
-            (Some(error), _) if lied && error.code() == Code::BadCursor => {
-                run.lie = None;
+            (Some(error), _) if is_invalid_ack && error.code() == Code::BadCursor => {
+                run.invalid_ack = None;
                 return;
             }
             (None, Some(cursor)) => cursor,
@@ -345,60 +374,60 @@ impl Listener<'_> {
                 run.acked = None;
                 return;
             }
-            _ => return self.complain(response),
+            _ => return self.report_unexpected(response),
         };
-        self.committed(run, cursor);
-        if self.chance.random_bool(LIES) {
-            self.lie(run, line);
+        self.record_ack_committed(run, cursor);
+        if self.rng.random_bool(INVALID_ACK_PROBABILITY) {
+            self.send_invalid_ack(run, conn);
         }
-        let (Some(from), true) = (&run.last_from, self.chance.random_bool(0.3)) else {
+        let (Some(from), true) = (&run.last_from, self.rng.random_bool(0.3)) else {
             return;
         };
-        self.stage.recorder.record(Event::ReadCalled {
+        self.scenario.recorder.record(Event::ReadCalled {
             client: run.client,
             from: from.clone(),
-            cursor: place(cursor),
+            cursor: to_message_ref(cursor),
         });
-        line.say(client_frame::Frame::Read(ReadMark {
+        conn.send_frame(client_frame::Frame::Read(ReadMark {
             from: from.clone(),
             up_to: Some(cursor),
             message_ref: None,
         }));
     }
 
-    fn on_read(&mut self, run: &Run, response: &ReadResponse) {
+    fn handle_read(&mut self, run: &ClientState, response: &ReadResponse) {
         match &response.error {
             Some(error) if error.retryable => {}
-            Some(_) => self.complain(response),
-            None => self.stage.recorder.record(Event::ReadCommitted {
+            Some(_) => self.report_unexpected(response),
+            None => self.scenario.recorder.record(Event::ReadCommitted {
                 client: run.client,
                 from: response.from.clone(),
-                cursor: place(response.up_to.unwrap_or_default()),
+                cursor: to_message_ref(response.up_to.unwrap_or_default()),
             }),
         }
     }
 
     /// Reports an answer that a server must not give to a listener here.
-    fn complain(&self, of: &impl std::fmt::Debug) {
-        self.stage
-            .complain(format!("{} was told {of:?}", self.account.device));
+    fn report_unexpected(&self, response: &impl std::fmt::Debug) {
+        self.scenario
+            .report_violation(format!("{} was told {response:?}", self.account.device));
     }
 
-    fn committed(&self, run: &Run, cursor: Cursor) {
-        self.stage.recorder.record(Event::AckCommitted {
+    fn record_ack_committed(&self, run: &ClientState, cursor: Cursor) {
+        self.scenario.recorder.record(Event::AckCommitted {
             client: run.client,
-            cursor: place(cursor),
+            cursor: to_message_ref(cursor),
         });
     }
 
     /// Connects with the kept cursor until that cursor is acknowledged.
     async fn acknowledge_all(&mut self) {
-        let mut run = self.start(self.kept);
-        while !self.stage.is_over() {
-            if let Some(mut line) = self.connect(&mut run).await {
+        let mut run = self.start_client(self.saved_cursor);
+        while !self.scenario.is_past_deadline() {
+            if let Some(mut conn) = self.connect(&mut run).await {
                 let entries = async {
                     loop {
-                        match line.next().await {
+                        match conn.next_frame().await {
                             Some(server_frame::Frame::Entries(entries)) => return Some(entries),
                             Some(_) => {}
                             None => return None,
@@ -408,12 +437,12 @@ impl Listener<'_> {
                 // Any further entry would be a duplicate, which the checker has to see.
                 let more = timeout(Duration::from_secs(1), entries).await;
                 if let Ok(Some(entries)) = more {
-                    self.on_entries(&mut run, &line, entries);
+                    self.handle_entries(&mut run, &conn, entries);
                 }
                 return;
             }
         }
-        self.stage
-            .complain(format!("{} could not acknowledge", self.account.device));
+        self.scenario
+            .report_violation(format!("{} could not acknowledge", self.account.device));
     }
 }

@@ -4,21 +4,21 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use roost_chaos_tests::history::{ClientRun, Device, Event, Place, Record};
+use roost_chaos_tests::history::{ClientId, Device, Event, MessageRef, Record};
 use tokio::time::Instant;
 
 /// Records events in the order in which they are seen.
 pub(super) struct Recorder {
     start: Instant,
     records: RefCell<Vec<Record>>,
-    clients: Cell<u64>,
+    next_client: Cell<u64>,
     /// Places of accepted messages by recipient, with the time from which each may expire, if it has one.
-    accepted: RefCell<BTreeMap<String, BTreeMap<Place, Option<u64>>>>,
+    accepted: RefCell<BTreeMap<String, BTreeMap<MessageRef, Option<u64>>>>,
     /// When messages with a short time to live may expire, microseconds, by recipient and id.
-    ends: RefCell<BTreeMap<(String, String), u64>>,
+    expiries: RefCell<BTreeMap<(String, String), u64>>,
     /// The place up to which a reader has certainly read a sender's messages.
-    read: RefCell<BTreeMap<(String, String), Place>>,
-    devices: RefCell<BTreeMap<ClientRun, Device>>,
+    read_marks: RefCell<BTreeMap<(String, String), MessageRef>>,
+    devices: RefCell<BTreeMap<ClientId, Device>>,
 }
 
 impl Recorder {
@@ -26,10 +26,10 @@ impl Recorder {
         Self {
             start: Instant::now(),
             records: RefCell::default(),
-            clients: Cell::new(1),
+            next_client: Cell::new(1),
             accepted: RefCell::default(),
-            ends: RefCell::default(),
-            read: RefCell::default(),
+            expiries: RefCell::default(),
+            read_marks: RefCell::default(),
             devices: RefCell::default(),
         }
     }
@@ -43,15 +43,27 @@ impl Recorder {
                 ttl_ms: Some(ttl_ms),
                 ..
             } => {
-                let ends = at_us + ttl_ms * 1_000;
-                self.ends
+                let expires_us = at_us + ttl_ms * 1_000;
+                self.expiries
                     .borrow_mut()
-                    .insert((to.clone(), id.clone()), ends);
+                    .insert((to.clone(), id.clone()), expires_us);
             }
-            Event::Accepted { to, id, place, .. } => {
-                let ends = self.ends.borrow().get(&(to.clone(), id.clone())).copied();
+            Event::Accepted {
+                to,
+                id,
+                place: message_ref,
+                ..
+            } => {
+                let expires_us = self
+                    .expiries
+                    .borrow()
+                    .get(&(to.clone(), id.clone()))
+                    .copied();
                 let mut accepted = self.accepted.borrow_mut();
-                accepted.entry(to.clone()).or_default().insert(*place, ends);
+                accepted
+                    .entry(to.clone())
+                    .or_default()
+                    .insert(*message_ref, expires_us);
             }
             _ => {}
         }
@@ -62,8 +74,8 @@ impl Recorder {
         } = &event
         {
             let reader = self.devices.borrow()[client].user.clone();
-            let mut read = self.read.borrow_mut();
-            let mark = read.entry((reader, from.clone())).or_insert(*cursor);
+            let mut read_marks = self.read_marks.borrow_mut();
+            let mark = read_marks.entry((reader, from.clone())).or_insert(*cursor);
             *mark = (*mark).max(*cursor);
         }
         self.records.borrow_mut().push(Record { at_us, event });
@@ -74,8 +86,8 @@ impl Recorder {
     }
 
     /// Records the start of a client, and assigns its number.
-    pub(super) fn start_client(&self, device: &Device, cursor: Option<Place>) -> ClientRun {
-        let client = ClientRun(self.clients.replace(self.clients.get() + 1));
+    pub(super) fn start_client(&self, device: &Device, cursor: Option<MessageRef>) -> ClientId {
+        let client = ClientId(self.next_client.replace(self.next_client.get() + 1));
         self.devices.borrow_mut().insert(client, device.clone());
         self.record(Event::Started {
             client,
@@ -85,24 +97,26 @@ impl Recorder {
         client
     }
 
-    pub(super) fn fault(&self, what: String) {
+    pub(super) fn record_fault(&self, what: String) {
         self.record(Event::Fault { what });
     }
 
     /// Whether a message was accepted for a user, cannot have expired, and is not in `seen`, the places that a device
     /// has seen.
-    pub(super) fn misses(&self, user: &str, seen: &BTreeSet<Place>) -> bool {
+    pub(super) fn has_undelivered(&self, user: &str, seen: &BTreeSet<MessageRef>) -> bool {
         let now_us = self.now_us();
         let accepted = self.accepted.borrow();
-        let mut owed = accepted.get(user).into_iter().flatten();
-        owed.any(|(place, ends)| ends.is_none_or(|ends| now_us < ends) && !seen.contains(place))
+        let mut expected = accepted.get(user).into_iter().flatten();
+        expected.any(|(message_ref, expires_us)| {
+            expires_us.is_none_or(|expires_us| now_us < expires_us) && !seen.contains(message_ref)
+        })
     }
 
     /// Whether `reader` has certainly read the message from `sender` at this place.
-    pub(super) fn is_read(&self, reader: &str, sender: &str, at: Place) -> bool {
-        let read = self.read.borrow();
-        let mark = read.get(&(reader.to_owned(), sender.to_owned()));
-        mark.is_some_and(|mark| *mark >= at)
+    pub(super) fn is_read(&self, reader: &str, sender: &str, message_ref: MessageRef) -> bool {
+        let read_marks = self.read_marks.borrow();
+        let mark = read_marks.get(&(reader.to_owned(), sender.to_owned()));
+        mark.is_some_and(|mark| *mark >= message_ref)
     }
 
     /// How many messages were accepted.
@@ -116,16 +130,20 @@ impl Recorder {
 }
 
 /// Writes a history to a file, for debugging.
-pub(super) fn keep(name: &str, records: &[Record]) -> PathBuf {
+pub(super) fn save_history(name: &str, records: &[Record]) -> PathBuf {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("simulation-{name}.jsonl"));
-    let lines: Vec<String> = records.iter().map(line).collect();
+    let lines: Vec<String> = records.iter().map(to_json_line).collect();
     std::fs::write(&path, lines.join("\n")).expect("the target directory can be written");
     path
 }
 
 /// The lines about messages that `violations` name, and the faults between them; at most `most`.
-pub(super) fn about(records: &[Record], violations: &[String], most: usize) -> Vec<String> {
-    let named = |record: &&Record| {
+pub(super) fn relevant_lines(
+    records: &[Record],
+    violations: &[String],
+    limit: usize,
+) -> Vec<String> {
+    let is_relevant = |record: &&Record| {
         let id = match &record.event {
             Event::Sent { id, .. }
             | Event::Accepted { id, .. }
@@ -138,10 +156,15 @@ pub(super) fn about(records: &[Record], violations: &[String], most: usize) -> V
         let id = format!("message {id} of ");
         violations.iter().any(|violation| violation.contains(&id))
     };
-    records.iter().filter(named).take(most).map(line).collect()
+    records
+        .iter()
+        .filter(is_relevant)
+        .take(limit)
+        .map(to_json_line)
+        .collect()
 }
 
 /// A record as a line of the file.
-pub(super) fn line(record: &Record) -> String {
+pub(super) fn to_json_line(record: &Record) -> String {
     serde_json::to_string(record).expect("records are plain data")
 }

@@ -22,7 +22,7 @@ use roost_state::shard::read::Reader;
 use roost_state::shard::{Leap, Machine as _, Txn, UserShard};
 use roost_state::storage::keys::{Home, home_range};
 use roost_state::storage::memory::MemoryStore;
-use roost_state::storage::{Batch as Writes, Column, Read, Store as _};
+use roost_state::storage::{Batch as WriteBatch, Column, Read, Store as _};
 
 use super::shard_agreement::disagreements;
 
@@ -38,7 +38,7 @@ const HOME: Home = Home {
 
 struct World {
     stores: Vec<MemoryStore>,
-    chance: StdRng,
+    rng: StdRng,
     now_ms: u64,
     recoveries: usize,
 }
@@ -47,12 +47,12 @@ struct World {
 /// who stay members. A shard that has lost nothing keeps its groups' members and its users'
 /// removals.
 #[test]
-fn shards_agree_again_after_some_have_gone_back() {
+fn shards_converge_after_partial_rollback() {
     let mut repaired = 0;
     for seed in 0..SEEDS {
         let mut world = World::new(seed);
         for _ in 0..ROUNDS {
-            repaired += world.round(seed);
+            repaired += world.run_round(seed);
         }
     }
     assert!(
@@ -65,7 +65,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut world = Self {
             stores: (0..SHARDS).map(|_| MemoryStore::new()).collect(),
-            chance: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             now_ms: 1_700_000_000_000,
             recoveries: 0,
         };
@@ -81,18 +81,22 @@ impl World {
     }
 
     /// Returns the number of disagreements right after the shards have gone back.
-    fn round(&mut self, seed: u64) -> usize {
-        let is_restore = self.chance.random_bool(0.2);
-        let mut older = Vec::new();
+    fn run_round(&mut self, seed: u64) -> usize {
+        let is_restore = self.rng.random_bool(0.2);
+        let mut rolled_back = Vec::new();
         for shard in (0..SHARDS).map(ShardId) {
-            (0..12).for_each(|_| self.act());
-            if is_restore || self.chance.random_bool(0.4) {
-                older.push((shard, self.copy(shard)));
+            (0..12).for_each(|_| self.random_step());
+            if is_restore || self.rng.random_bool(0.4) {
+                rolled_back.push((shard, self.copy_store(shard)));
             }
         }
-        self.settle();
+        self.run_until_idle();
         let before = self.members();
-        let intact = |name: &str| older.iter().all(|(shard, _)| *shard != shard_of(name));
+        let intact = |name: &str| {
+            rolled_back
+                .iter()
+                .all(|(shard, _)| *shard != shard_of(name))
+        };
         let intact: BTreeSet<&str> = USERS
             .into_iter()
             .chain(GROUPS)
@@ -101,11 +105,11 @@ impl World {
 
         self.recoveries += 1;
         let leap = if is_restore {
-            Leap::restore(self.chance.random())
+            Leap::restore(self.rng.random())
         } else {
             Leap::recovery(self.recoveries)
         };
-        for (shard, store) in older {
+        for (shard, store) in rolled_back {
             let mut txn = Txn::new(&store, HOME);
             assert_eq!(
                 machine(shard)
@@ -113,15 +117,15 @@ impl World {
                     .expect("readable"),
                 None
             );
-            store.write(Writes(txn.into_ops())).expect("in memory");
+            store.write(WriteBatch(txn.into_ops())).expect("in memory");
             self.stores[shard.0 as usize] = store;
         }
-        let arisen = self.disagreements().len();
+        let disagreement_count = self.disagreements().len();
         let sent: Vec<_> = GROUPS
             .iter()
-            .filter_map(|group| self.write_to(group))
+            .filter_map(|group| self.send_to_group(group))
             .collect();
-        self.settle();
+        self.run_until_idle();
 
         assert_eq!(self.disagreements(), [""; 0], "seed {seed}");
         let after = self.members();
@@ -132,8 +136,8 @@ impl World {
             );
         }
         for (group, user) in after.difference(&before) {
-            let is_known = intact.contains(group) || intact.contains(&**user);
-            assert!(!is_known, "seed {seed}: {user} is back in {group}");
+            let is_intact = intact.contains(group) || intact.contains(&**user);
+            assert!(!is_intact, "seed {seed}: {user} is back in {group}");
         }
         for (group, from, id) in sent {
             for (_, user) in after.iter().filter(|it| it.0 == group && it.1 != from) {
@@ -149,12 +153,12 @@ impl World {
                 );
             }
         }
-        arisen
+        disagreement_count
     }
 
     /// Makes a random change, and forwards some outboxes.
-    fn act(&mut self) {
-        let mut pick = |names: &[&'static str]| *names.choose(&mut self.chance).expect("not empty");
+    fn random_step(&mut self) {
+        let mut pick = |names: &[&'static str]| *names.choose(&mut self.rng).expect("not empty");
         let (user, peer, group) = (pick(&USERS), pick(&USERS), pick(&GROUPS));
         let owner = self.owner(group);
         let edit = |add: &[&str], remove: &[&str]| GroupEdit {
@@ -174,40 +178,38 @@ impl World {
                 }),
             )
         };
-        let (subject, command) = match self.chance.random_range(0..8) {
+        let (subject, command) = match self.rng.random_range(0..8) {
             0..3 if owner.is_none() => change(Action::Create(edit(&[peer], &[]))),
             0..2 => change(Action::Edit(edit(&[peer], &[]))),
             2 => change(Action::Edit(edit(&[], &[peer]))),
             _ => {
                 // Among few users, so that requests meet their answers.
-                let mut pick = || USERS[self.chance.random_range(0..3)];
+                let mut pick = || USERS[self.rng.random_range(0..3)];
                 let (user, peer) = (pick(), pick());
                 let subscribe = Subscribe {
                     user: user.to_owned(),
                     by_device: 1,
                     peer: peer.to_owned(),
-                    action: *[1, 1, 2, 2, 3, 4]
-                        .choose(&mut self.chance)
-                        .expect("not empty"),
+                    action: *[1, 1, 2, 2, 3, 4].choose(&mut self.rng).expect("not empty"),
                 };
                 (user, Command::Subscribe(subscribe))
             }
         };
         // Two steps of a subscription that cross each other are not this test's subject.
         if matches!(command, Command::Subscribe(_)) {
-            self.settle();
+            self.run_until_idle();
         }
         self.apply(shard_of(subject), command);
-        let shard = ShardId(self.chance.random_range(0..SHARDS));
+        let shard = ShardId(self.rng.random_range(0..SHARDS));
         self.forward(shard);
     }
 
     /// Sends a message of the owner to a group. Returns the group, the owner and the id.
-    fn write_to(&mut self, group: &'static str) -> Option<(&'static str, String, String)> {
-        let (from, chain) = (self.owner(group)?, self.chance.random_range(1..u64::MAX));
+    fn send_to_group(&mut self, group: &'static str) -> Option<(&'static str, String, String)> {
+        let (from, producer_id) = (self.owner(group)?, self.rng.random_range(1..u64::MAX));
         let item = SendItem {
-            id: chain.to_string(),
-            producer_id: chain,
+            id: producer_id.to_string(),
+            producer_id,
             position: 1,
             kind: Kind::Text.into(),
             sent_at_ms: self.now_ms,
@@ -222,13 +224,13 @@ impl World {
             ..Send::default()
         };
         self.apply(shard_of(group), Command::Send(send));
-        Some((group, from, chain.to_string()))
+        Some((group, from, producer_id.to_string()))
     }
 
     /// Runs jobs and forwards outboxes in random order, until nothing is left.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..100 {
-            let (mut is_busy, first) = (false, self.chance.random_range(0..SHARDS));
+            let (mut is_busy, first) = (false, self.rng.random_range(0..SHARDS));
             for shard in (0..SHARDS).map(|shard| ShardId((first + shard) % SHARDS)) {
                 is_busy |= self.forward(shard);
                 let reader = Reader::new(&self.stores[shard.0 as usize], HOME);
@@ -250,7 +252,9 @@ impl World {
     fn forward(&mut self, source: ShardId) -> bool {
         let mut has_forwarded = false;
         for shard in (0..SHARDS).map(ShardId) {
-            for (outbox, named) in [(shard, source), (shard.copies(), source.copies())] {
+            for (outbox, source_id) in
+                [(shard, source), (shard.copy_outbox(), source.copy_outbox())]
+            {
                 let reader = Reader::new(&self.stores[source.0 as usize], HOME);
                 let rows = reader
                     .outbox(outbox, 1, usize::MAX, u64::MAX)
@@ -265,7 +269,7 @@ impl World {
                 self.apply(
                     shard,
                     Command::Inbound(Inbound {
-                        source: named.0,
+                        source: source_id.0,
                         items: items.collect(),
                     }),
                 );
@@ -296,11 +300,11 @@ impl World {
         let store = &self.stores[shard.0 as usize];
         let mut txn = Txn::new(store, HOME);
         machine(shard).apply(&mut txn, &batch).expect("readable");
-        store.write(Writes(txn.into_ops())).expect("in memory");
+        store.write(WriteBatch(txn.into_ops())).expect("in memory");
     }
 
-    fn copy(&self, shard: ShardId) -> MemoryStore {
-        let (copy, mut rows) = (MemoryStore::new(), Writes::default());
+    fn copy_store(&self, shard: ShardId) -> MemoryStore {
+        let (copy, mut rows) = (MemoryStore::new(), WriteBatch::default());
         for row in self.stores[shard.0 as usize].scan(Column::State, home_range(HOME)) {
             let (key, value) = row.expect("readable");
             rows.put(Column::State, key, value);

@@ -23,7 +23,7 @@ pub(super) fn rows(view: &View) -> Result<Rows, Error> {
         let payload = if value.is_empty() {
             Bytes::new()
         } else {
-            value::open("row", &key, value)?
+            value::decode_raw("row", &key, value)?
         };
         Ok((key.slice(prefix..), payload))
     })

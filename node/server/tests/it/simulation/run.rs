@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::counters::Counters;
 use super::recorder;
-use super::scenario::Stage;
+use super::scenario::Scenario;
 
 /// The faults that dominate a run, for promises that matter only then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Slant {
+pub(crate) enum FaultBias {
     /// Any faults.
     None,
     /// A node is cut off, and does not know it.
@@ -35,19 +35,19 @@ pub(crate) struct Plan {
     /// Disks report syncs that they do not do.
     pub(crate) disks_lie: bool,
     /// The kind of most faults.
-    pub(crate) slant: Slant,
+    pub(crate) slant: FaultBias,
     /// Virtual time after which clients give up, seconds; a good run takes a fraction of it.
     pub(crate) limit_s: u64,
 }
 
 /// The result of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Told {
+pub(crate) struct RunResult {
     pub(crate) seed: u64,
     pub(crate) accepted: u64,
     /// How often each event happened.
     pub(crate) seen: BTreeMap<String, u64>,
-    pub(crate) found: Vec<Found>,
+    pub(crate) found: Vec<Finding>,
     /// Digest of the history and of every byte on every disk.
     pub(crate) digest: String,
     pub(crate) virtual_time: Duration,
@@ -59,7 +59,7 @@ pub(crate) struct Told {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Found {
+pub(crate) struct Finding {
     /// The checker's name for it; or `Diverged`, `VoteForgotten`, `IdReused` or `Mistreated`, which only a look inside
     /// shows.
     pub(crate) kind: String,
@@ -67,10 +67,10 @@ pub(crate) struct Found {
 }
 
 /// Maximum number of lines of the history in a result.
-const SHOWN_MAX: usize = 60;
+const HISTORY_LINES_MAX: usize = 60;
 
 /// Runs a plan. A panic in a task of the cluster is a violation, although tokio would continue.
-pub(crate) fn run(plan: Plan) -> Told {
+pub(crate) fn run(plan: Plan) -> RunResult {
     thread_local!(static PANICS: Cell<usize> = const { Cell::new(0) });
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -80,55 +80,55 @@ pub(crate) fn run(plan: Plan) -> Told {
             default(info);
         }));
     });
-    let (before, began) = (PANICS.get(), Instant::now());
+    let (before, started) = (PANICS.get(), Instant::now());
     let counters = Counters::default();
-    let mut played = metrics::with_local_recorder(&counters, || {
-        runtime().block_on(async { Stage::set(plan).await.play().await })
+    let mut outcome = metrics::with_local_recorder(&counters, || {
+        runtime().block_on(async { Scenario::new(plan).await.run().await })
     });
     let retries = counters.get(roost_base::metrics::OUTBOX_RETRIES.name());
-    played.seen.insert("outbox retry", retries);
+    outcome.event_counts.insert("outbox retry", retries);
     if PANICS.get() > before {
         let panicked = "a task panicked; see above".to_owned();
-        played.complaints.push(panicked);
+        outcome.violations.push(panicked);
     }
-    let violations = checker::check(&played.records);
-    let violations = violations.iter().map(|violation| Found {
-        kind: kind(violation),
+    let violations = checker::check(&outcome.records);
+    let violations = violations.iter().map(|violation| Finding {
+        kind: violation_kind(violation),
         what: violation.to_string(),
     });
-    let inside = |kind: &'static str, all: Vec<String>| {
-        all.into_iter().map(move |what| Found {
+    let internal = |kind: &'static str, descriptions: Vec<String>| {
+        descriptions.into_iter().map(move |description| Finding {
             kind: kind.to_owned(),
-            what,
+            what: description,
         })
     };
-    let found: Vec<Found> = violations
-        .chain(inside("Diverged", played.diverged))
-        .chain(inside("VoteForgotten", played.forgetful))
-        .chain(inside("IdReused", played.reused))
-        .chain(inside("Mistreated", played.complaints))
+    let found: Vec<Finding> = violations
+        .chain(internal("Diverged", outcome.diverged))
+        .chain(internal("VoteForgotten", outcome.term_regressions))
+        .chain(internal("IdReused", outcome.reused_ids))
+        .chain(internal("Mistreated", outcome.violations))
         .collect();
-    let (mut history, mut about) = (None, Vec::new());
+    let (mut history, mut relevant_lines) = (None, Vec::new());
     if !found.is_empty() {
         let name = format!("{}-{}", plan.seed, std::process::id());
-        history = Some(recorder::keep(&name, &played.records));
-        let texts: Vec<String> = found.iter().map(|found| found.what.clone()).collect();
-        about = recorder::about(&played.records, &texts, SHOWN_MAX);
+        history = Some(recorder::save_history(&name, &outcome.records));
+        let messages: Vec<String> = found.iter().map(|found| found.what.clone()).collect();
+        relevant_lines = recorder::relevant_lines(&outcome.records, &messages, HISTORY_LINES_MAX);
     }
-    Told {
+    RunResult {
         seed: plan.seed,
-        accepted: played.accepted as u64,
-        seen: played
-            .seen
+        accepted: outcome.accepted as u64,
+        seen: outcome
+            .event_counts
             .into_iter()
-            .map(|(what, times)| (what.to_owned(), times))
+            .map(|(description, count)| (description.to_owned(), count))
             .collect(),
         found,
-        digest: format!("{:032x}", played.digest),
-        virtual_time: played.virtual_time,
-        real_time: began.elapsed(),
+        digest: format!("{:032x}", outcome.digest),
+        virtual_time: outcome.virtual_time,
+        real_time: started.elapsed(),
         history,
-        about,
+        about: relevant_lines,
     }
 }
 
@@ -142,7 +142,7 @@ pub(super) fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// The name of the checker's variant.
-fn kind(violation: &checker::Violation) -> String {
+fn violation_kind(violation: &checker::Violation) -> String {
     let debug = format!("{violation:?}");
     let name = debug.split([' ', '{', '(']).next();
     name.unwrap_or_default().to_owned()

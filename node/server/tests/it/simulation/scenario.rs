@@ -16,14 +16,14 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::client::Account;
 use super::cluster::{CLOCK_ERROR_MAX_MS, Cluster, NODES};
-use super::group::Circle;
-use super::receipts::Marks;
+use super::group::GroupWorkload;
+use super::receipts::Watermarks;
 use super::recorder::{self, Recorder};
-use super::run::{Plan, Slant};
+use super::run::{FaultBias, Plan};
 use super::{faults, group, receiver, sender};
 
 /// Users, and the number of their devices.
-const CAST: [(&str, u32); 4] = [
+const USERS: [(&str, u32); 4] = [
     ("+4915100000001", 2),
     ("+4915100000002", 2),
     ("+4915100000003", 1),
@@ -34,103 +34,111 @@ pub(super) const MESSAGES: usize = 48;
 /// Messages that each writer sends to the group.
 const GROUP_MESSAGES: usize = 16;
 /// Share of the connections that go to the node that is cut off, while there is one.
-const SIDED: f64 = 0.4;
+const ISOLATED_NODE_PROBABILITY: f64 = 0.4;
 /// Time between two looks at the state of replicas. An election takes longer.
-const OBSERVE: Duration = Duration::from_millis(20);
+const OBSERVE_INTERVAL: Duration = Duration::from_millis(20);
 /// Time between two checks for nodes that have ended themselves, and for the end of the run.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a cluster without further faults may take to be whole and to have equal replicas.
-const WHOLE_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Everything that clients share.
-pub(super) struct Stage {
+pub(super) struct Scenario {
     seed: u64,
     /// See [`Plan::slant`].
-    pub(super) slant: Slant,
+    pub(super) fault_bias: FaultBias,
     pub(super) cluster: Cluster,
     pub(super) recorder: Recorder,
-    pub(super) cast: Vec<Account>,
+    pub(super) accounts: Vec<Account>,
     /// The members of the group.
-    pub(super) people: Vec<Account>,
+    pub(super) group_members: Vec<Account>,
     /// Number of senders that still wait for answers.
-    pub(super) senders_left: Cell<usize>,
+    pub(super) active_senders: Cell<usize>,
     /// What a device's attached sessions have heard about its messages.
-    pub(super) receipts: RefCell<BTreeMap<Device, Marks>>,
+    pub(super) receipts: RefCell<BTreeMap<Device, Watermarks>>,
     /// Devices whose sessions were told that receipts are no longer kept. Their senders have to ask.
-    pub(super) missed: RefCell<BTreeSet<Device>>,
+    pub(super) missed_receipts: RefCell<BTreeSet<Device>>,
     /// Devices whose senders have every tick.
     pub(super) settled: RefCell<BTreeSet<Device>>,
     /// The node that is cut off, if there is one.
-    pub(super) lonely: Cell<Option<usize>>,
+    pub(super) isolated_node: Cell<Option<usize>>,
     /// The time of the last fault, when no more faults follow.
-    quiet: Cell<Option<Instant>>,
+    faults_ended_at: Cell<Option<Instant>>,
     deadline: Instant,
-    complaints: RefCell<Vec<String>>,
-    seen: RefCell<BTreeMap<&'static str, u64>>,
+    violations: RefCell<Vec<String>>,
+    event_counts: RefCell<BTreeMap<&'static str, u64>>,
 }
 
 /// The result of a run.
-pub(super) struct Played {
+pub(super) struct ScenarioOutcome {
     pub(super) records: Vec<Record>,
     pub(super) accepted: usize,
     /// How often each event happened.
-    pub(super) seen: BTreeMap<&'static str, u64>,
+    pub(super) event_counts: BTreeMap<&'static str, u64>,
     /// Shards whose replicas hold different states.
     pub(super) diverged: Vec<String>,
     /// Replicas whose term went back.
-    pub(super) forgetful: Vec<String>,
+    pub(super) term_regressions: Vec<String>,
     /// Replica ids that were used twice.
-    pub(super) reused: Vec<String>,
+    pub(super) reused_ids: Vec<String>,
     /// Violations of the protocol by nodes, and clients that lacked something at the deadline.
-    pub(super) complaints: Vec<String>,
+    pub(super) violations: Vec<String>,
     pub(super) virtual_time: Duration,
     /// Digest of the history and of every byte on every disk.
     pub(super) digest: u128,
 }
 
-impl Stage {
+impl Scenario {
     /// A cluster, and users that have not done anything yet.
-    pub(super) async fn set(plan: Plan) -> Self {
+    pub(super) async fn new(plan: Plan) -> Self {
         let seed = plan.seed;
-        let mut chance = StdRng::seed_from_u64(seed);
-        let offsets_ms = [0; NODES].map(|_: u64| chance.random_range(0..CLOCK_ERROR_MAX_MS));
+        let mut rng = StdRng::seed_from_u64(seed);
+        let offsets_ms = [0; NODES].map(|_: u64| rng.random_range(0..CLOCK_ERROR_MAX_MS));
         let cluster = Cluster::start(seed, offsets_ms).await;
-        let mut stage = Self {
+        let mut scenario = Self {
             seed,
-            slant: plan.slant,
+            fault_bias: plan.slant,
             cluster,
             recorder: Recorder::new(),
-            cast: Vec::new(),
-            people: Vec::new(),
-            senders_left: Cell::new(0),
+            accounts: Vec::new(),
+            group_members: Vec::new(),
+            active_senders: Cell::new(0),
             receipts: RefCell::default(),
-            missed: RefCell::default(),
+            missed_receipts: RefCell::default(),
             settled: RefCell::default(),
-            lonely: Cell::new(None),
-            quiet: Cell::new(None),
+            isolated_node: Cell::new(None),
+            faults_ended_at: Cell::new(None),
             deadline: Instant::now() + Duration::from_secs(plan.limit_s),
-            complaints: RefCell::default(),
-            seen: RefCell::default(),
+            violations: RefCell::default(),
+            event_counts: RefCell::default(),
         };
-        for (user, devices) in CAST {
+        for (user, devices) in USERS {
             for device in 1..=devices {
-                let watches = stage.cast.len().is_multiple_of(2);
-                let account = stage.add(user, device, chance.random(), watches).await;
+                let watches_receipts = scenario.accounts.len().is_multiple_of(2);
+                let account = scenario
+                    .add_device(user, device, rng.random(), watches_receipts)
+                    .await;
                 let device = account.device.clone();
-                stage.recorder.record(Event::DeviceAdded { device });
-                stage.cast.push(account);
+                scenario.recorder.record(Event::DeviceAdded { device });
+                scenario.accounts.push(account);
             }
         }
-        for user in group::PEOPLE {
-            let account = stage.add(user, 1, chance.random(), false).await;
-            stage.people.push(account);
+        for user in group::MEMBERS {
+            let account = scenario.add_device(user, 1, rng.random(), false).await;
+            scenario.group_members.push(account);
         }
-        stage.senders_left.set(stage.cast.len());
-        stage.cluster.lie_about_syncs(plan.disks_lie);
-        stage
+        scenario.active_senders.set(scenario.accounts.len());
+        scenario.cluster.set_skip_syncs(plan.disks_lie);
+        scenario
     }
 
-    async fn add(&self, user: &str, device: u32, key: [u8; 32], watches: bool) -> Account {
+    async fn add_device(
+        &self,
+        user: &str,
+        device: u32,
+        key: [u8; 32],
+        watches_receipts: bool,
+    ) -> Account {
         let hash = DeviceKey::parse(&key).expect("32 bytes").hash();
         let add = AddDevice {
             user: user.to_owned(),
@@ -153,52 +161,52 @@ impl Stage {
         Account {
             device,
             key,
-            watches,
+            watches_receipts,
         }
     }
 
     /// Lets all clients act until they have what they are owed, and the cluster is whole.
-    pub(super) async fn play(self) -> Played {
-        let began = Instant::now();
-        let acting = async {
-            let circle = Circle::new(&self, GROUP_MESSAGES).await;
-            let senders = self.cast.iter().zip(0u64..);
+    pub(super) async fn run(self) -> ScenarioOutcome {
+        let started = Instant::now();
+        let workload = async {
+            let group_workload = GroupWorkload::new(&self, GROUP_MESSAGES).await;
+            let senders = self.accounts.iter().zip(0u64..);
             let senders = senders.map(|(account, number)| sender::run(&self, account, number));
-            let listeners = self.cast.iter().zip(0u64..);
-            let listeners =
-                listeners.map(|(account, number)| receiver::run(&self, account, number));
+            let receivers = self.accounts.iter().zip(0u64..);
+            let receivers =
+                receivers.map(|(account, number)| receiver::run(&self, account, number));
             let faults = async {
-                faults::befall(&self, &mut self.chance(0, 0)).await;
-                self.quiet.set(Some(Instant::now()));
+                faults::inject_all(&self, &mut self.rng(0, 0)).await;
+                self.faults_ended_at.set(Some(Instant::now()));
             };
             futures::join!(
                 faults,
                 futures::future::join_all(senders),
-                futures::future::join_all(listeners),
-                circle.run(),
+                futures::future::join_all(receivers),
+                group_workload.run(),
             );
-            self.end().await
+            self.wait_for_convergence().await
         };
         let diverged = tokio::select! {
             biased;
-            diverged = acting => diverged,
-            never = self.watch() => match never {},
+            diverged = workload => diverged,
+            never = self.monitor() => match never {},
         };
-        self.tell(diverged, began.elapsed())
+        self.into_outcome(diverged, started.elapsed())
     }
 
     /// Looks at the replicas, and restarts nodes that have ended themselves, which a sound node never does.
-    async fn watch(&self) -> std::convert::Infallible {
-        let mut looked = Instant::now();
+    async fn monitor(&self) -> std::convert::Infallible {
+        let mut last_poll = Instant::now();
         loop {
-            sleep(OBSERVE).await;
+            sleep(OBSERVE_INTERVAL).await;
             self.cluster.observe();
-            if looked.elapsed() < LOOK {
+            if last_poll.elapsed() < POLL_INTERVAL {
                 continue;
             }
-            looked = Instant::now();
-            for number in self.cluster.ended() {
-                self.complain(format!("node {number} ended itself"));
+            last_poll = Instant::now();
+            for number in self.cluster.exited_nodes() {
+                self.report_violation(format!("node {number} ended itself"));
                 self.cluster.crash(number, usize::MAX);
                 self.cluster.power_on(number).await;
             }
@@ -206,113 +214,116 @@ impl Stage {
     }
 
     /// Waits until the cluster is whole and its replicas are equal. Returns the shards whose replicas differ.
-    async fn end(&self) -> Vec<String> {
-        let began = Instant::now();
+    async fn wait_for_convergence(&self) -> Vec<String> {
+        let started = Instant::now();
         loop {
-            let mut lacks = self.cluster.lacks();
-            let compared = self.cluster.compare();
-            let same = compared.behind.is_empty() && compared.different.is_empty();
-            if lacks.is_empty() && same {
-                lacks = self.cluster.disagreements();
+            let mut problems = self.cluster.health_problems();
+            let comparison = self.cluster.compare_replicas();
+            let is_equal = comparison.lagging.is_empty() && comparison.diverged.is_empty();
+            if problems.is_empty() && is_equal {
+                problems = self.cluster.disagreements();
             }
-            if (lacks.is_empty() && same) || began.elapsed() > WHOLE_WITHIN {
-                if !lacks.is_empty() || !compared.behind.is_empty() {
-                    self.complain(format!(
-                        "the cluster does not become whole again: {lacks:?}; shards behind: {:?}",
-                        compared.behind
+            if (problems.is_empty() && is_equal) || started.elapsed() > CONVERGENCE_TIMEOUT {
+                if !problems.is_empty() || !comparison.lagging.is_empty() {
+                    self.report_violation(format!(
+                        "the cluster does not become whole again: {problems:?}; shards behind: {:?}",
+                        comparison.lagging
                     ));
                 }
-                let different = compared.different.iter();
-                return different.map(|shard| format!("shard {shard}")).collect();
+                let diverged = comparison.diverged.iter();
+                return diverged.map(|shard| format!("shard {shard}")).collect();
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn tell(self, diverged: Vec<String>, virtual_time: Duration) -> Played {
+    fn into_outcome(self, diverged: Vec<String>, virtual_time: Duration) -> ScenarioOutcome {
         let observer = self.cluster.observer.borrow();
-        let mut seen = self.seen.take();
-        for (what, times) in [
+        let mut event_counts = self.event_counts.take();
+        for (event, count) in [
             ("election", observer.elections()),
-            ("lost vote", observer.lost_votes()),
+            ("lost vote", observer.lost_elections()),
             ("snapshot install", observer.snapshots),
             (
                 "log truncation",
                 self.cluster.truncations.load(Ordering::Relaxed),
             ),
-            ("replaced replica", self.cluster.replaced()),
+            ("replaced replica", self.cluster.replaced_count()),
             ("flipped snapshot", self.cluster.network.flipped_bits()),
         ] {
-            seen.insert(what, times);
+            event_counts.insert(event, count);
         }
-        let named = |replicas: &BTreeSet<ReplicaId>| {
+        let describe = |replicas: &BTreeSet<ReplicaId>| {
             let names = replicas.iter().map(|replica| format!("replica {replica}"));
             names.collect::<Vec<_>>()
         };
-        let (forgetful, reused) = (named(&observer.forgetful), named(&observer.reused));
+        let (term_regressions, reused_ids) = (
+            describe(&observer.term_regressions),
+            describe(&observer.reused_ids),
+        );
         drop(observer);
         let accepted = self.recorder.accepted();
         let records = self.recorder.into_records();
-        Played {
+        ScenarioOutcome {
             digest: digest(&records, &self.cluster),
             records,
             accepted,
-            seen,
+            event_counts,
             diverged,
-            forgetful,
-            reused,
-            complaints: self.complaints.into_inner(),
+            term_regressions,
+            reused_ids,
+            violations: self.violations.into_inner(),
             virtual_time,
         }
     }
 
     /// The random generator of one actor, independent of the other actors.
-    pub(super) fn chance(&self, role: u64, number: u64) -> StdRng {
+    pub(super) fn rng(&self, role: u64, number: u64) -> StdRng {
         StdRng::seed_from_u64(self.seed ^ (role << 32) ^ (number << 40))
     }
 
     /// The node that a client connects to. Some clients connect to the node that is cut off.
-    pub(super) fn draw_node(&self, chance: &mut StdRng) -> usize {
-        match self.lonely.get() {
-            Some(lonely) if chance.random_bool(SIDED) => lonely,
-            _ => chance.random_range(0..NODES),
+    pub(super) fn pick_node(&self, rng: &mut StdRng) -> usize {
+        match self.isolated_node.get() {
+            Some(isolated_node) if rng.random_bool(ISOLATED_NODE_PROBABILITY) => isolated_node,
+            _ => rng.random_range(0..NODES),
         }
     }
 
     /// Whether there has been no fault for this long.
-    pub(super) fn is_quiet_for(&self, time: Duration) -> bool {
-        self.quiet
+    pub(super) fn is_fault_free_for(&self, duration: Duration) -> bool {
+        self.faults_ended_at
             .get()
-            .is_some_and(|since| since.elapsed() >= time)
+            .is_some_and(|since| since.elapsed() >= duration)
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_past_deadline(&self) -> bool {
         Instant::now() >= self.deadline
     }
 
     /// Records that a node violated the protocol.
-    pub(super) fn complain(&self, what: String) {
-        self.complaints.borrow_mut().push(what);
+    pub(super) fn report_violation(&self, description: String) {
+        self.violations.borrow_mut().push(description);
     }
 
     /// What nodes have done wrong so far.
-    pub(super) fn complaints(&self) -> Vec<String> {
-        self.complaints.borrow().clone()
+    pub(super) fn violations(&self) -> Vec<String> {
+        self.violations.borrow().clone()
     }
 
-    pub(super) fn saw(&self, what: &'static str) {
-        self.saw_times(what, 1);
+    pub(super) fn count_event(&self, event: &'static str) {
+        self.count_events(event, 1);
     }
 
-    pub(super) fn saw_times(&self, what: &'static str, times: u64) {
-        *self.seen.borrow_mut().entry(what).or_default() += times;
+    pub(super) fn count_events(&self, event: &'static str, count: u64) {
+        *self.event_counts.borrow_mut().entry(event).or_default() += count;
     }
 }
 
 fn digest(records: &[Record], cluster: &Cluster) -> u128 {
     let mut hash = Xxh3::new();
     for record in records {
-        hash.update(recorder::line(record).as_bytes());
+        hash.update(recorder::to_json_line(record).as_bytes());
     }
     for number in 0..cluster.size() {
         cluster.dump(number, |key, value| {

@@ -8,66 +8,68 @@ use std::time::Duration;
 
 use rand::Rng as _;
 use rand::rngs::StdRng;
-use roost_chaos_tests::history::{ClientRun, Digest, Event, Place, Tick};
+use roost_chaos_tests::history::{ClientId, DeliveryStatus, Digest, Event, MessageRef};
 use roost_proto::v1::{Code, Hello, Kind, Send, SendResponse, Status, client_frame, server_frame};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::client::{self, Account, Line, place};
+use super::client::{self, Account, ClientConnection, to_message_ref};
 use super::cluster::{BODY_BYTES_MAX, CLOCK_ERROR_MAX_MS};
-use super::receipts::Marks;
-use super::scenario::{MESSAGES, Stage};
+use super::receipts::Watermarks;
+use super::scenario::{MESSAGES, Scenario};
 
 /// Number of clients that a device sends with, one after the other.
 const CLIENTS: usize = 2;
 /// Maximum number of sends that wait for their answers.
-const PIPELINE: usize = 12;
+const IN_FLIGHT_MAX: usize = 12;
 /// A session that brings no frame for this long, while sends are unanswered, is given up.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// Time between two looks at the receipts of the attached session.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Shares of the messages that are too large, have a short time to live, or are overtaken by the next one.
-const TOO_LARGE: f64 = 0.04;
-const SHORT_LIVED: f64 = 0.06;
-const OVERTAKEN: f64 = 0.04;
+const OVERSIZE_PROBABILITY: f64 = 0.04;
+const SHORT_TTL_PROBABILITY: f64 = 0.06;
+const REORDER_PROBABILITY: f64 = 0.04;
 /// Share of the sessions with unanswered sends that open a new chain.
-const NEW_CHAIN: f64 = 0.15;
+const NEW_PRODUCER_PROBABILITY: f64 = 0.15;
 /// Shorter times would depend on the error of the nodes' clocks.
 const TTL_MS: std::ops::RangeInclusive<u64> = CLOCK_ERROR_MAX_MS + 500..=CLOCK_ERROR_MAX_MS + 3_000;
 
 /// Sends all messages of the device.
-pub(super) async fn run(stage: &Stage, account: &Account, number: u64) {
-    let mut chance = stage.chance(1, number);
+pub(super) async fn run(scenario: &Scenario, account: &Account, number: u64) {
+    let mut rng = scenario.rng(1, number);
     for client in 0..CLIENTS {
-        let mut sender = Sender::new(stage, account, client, &mut chance);
+        let mut sender = Sender::new(scenario, account, client, &mut rng);
         sender.send_all().await;
         if client + 1 == CLIENTS {
-            stage.senders_left.set(stage.senders_left.get() - 1);
-            sender.settle().await;
+            scenario
+                .active_senders
+                .set(scenario.active_senders.get() - 1);
+            sender.wait_for_receipts().await;
         }
     }
-    stage.settled.borrow_mut().insert(account.device.clone());
+    scenario.settled.borrow_mut().insert(account.device.clone());
 }
 
 struct Sender<'a> {
-    stage: &'a Stage,
+    scenario: &'a Scenario,
     account: &'a Account,
-    chance: &'a mut StdRng,
-    run: ClientRun,
-    name: usize,
-    chain: u64,
+    rng: &'a mut StdRng,
+    run: ClientId,
+    client_index: usize,
+    producer_id: u64,
     /// The last positions taken in the chain, by recipient.
     positions: BTreeMap<String, u64>,
     /// Number of messages that are not made yet.
-    left: usize,
+    remaining: usize,
     /// All sent messages, in order.
-    sent: Vec<Sent>,
+    sent: Vec<SentMessage>,
     /// A message that is sent after the next one.
-    overtaken: Option<Send>,
+    held_back: Option<Send>,
     /// What receipts have reported during this watch.
-    marks: Marks,
+    watermarks: Watermarks,
 }
 
-struct Sent {
+struct SentMessage {
     send: Send,
     state: State,
     /// The message's state was known at a moment of the present watch, so receipts settle it. Before that no receipt
@@ -77,42 +79,47 @@ struct Sent {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    Unanswered,
-    Accepted(Place, Tick),
+    Pending,
+    Accepted(MessageRef, DeliveryStatus),
     Rejected,
 }
 
 /// What the client does next.
-enum Turn {
-    GoOn,
-    HangUp,
+enum NextAction {
+    Continue,
+    Disconnect,
 }
 
 impl<'a> Sender<'a> {
-    fn new(stage: &'a Stage, account: &'a Account, name: usize, chance: &'a mut StdRng) -> Self {
+    fn new(
+        scenario: &'a Scenario,
+        account: &'a Account,
+        client_index: usize,
+        rng: &'a mut StdRng,
+    ) -> Self {
         Self {
-            run: stage.recorder.start_client(&account.device, None),
-            chain: chance.random_range(1..u64::MAX),
+            run: scenario.recorder.start_client(&account.device, None),
+            producer_id: rng.random_range(1..u64::MAX),
             positions: BTreeMap::new(),
-            stage,
+            scenario,
             account,
-            chance,
-            name,
-            left: MESSAGES / CLIENTS,
+            rng,
+            client_index,
+            remaining: MESSAGES / CLIENTS,
             sent: Vec::new(),
-            overtaken: None,
-            marks: Marks::default(),
+            held_back: None,
+            watermarks: Watermarks::default(),
         }
     }
 
     async fn send_all(&mut self) {
-        while self.left > 0 || self.unanswered() > 0 {
-            if self.stage.is_over() {
-                return self.gave_up("unanswered", self.unanswered());
+        while self.remaining > 0 || self.pending_count() > 0 {
+            if self.scenario.is_past_deadline() {
+                return self.report_timeout("unanswered", self.pending_count());
             }
-            let length = Duration::from_millis(self.chance.random_range(500..8_000));
-            self.session(Instant::now() + length, |sender| {
-                sender.left == 0 && sender.unanswered() == 0
+            let duration = Duration::from_millis(self.rng.random_range(500..8_000));
+            self.run_session(Instant::now() + duration, |sender| {
+                sender.remaining == 0 && sender.pending_count() == 0
             })
             .await;
         }
@@ -120,114 +127,119 @@ impl<'a> Sender<'a> {
 
     /// Waits until every owed tick has come. Listeners acknowledge everything in the end, so every message becomes
     /// delivered, and read if its reader has read it.
-    async fn settle(&mut self) {
-        while self.owed() > 0 {
-            if self.stage.is_over() {
-                self.gave_up("without the tick that they are owed", self.owed());
+    async fn wait_for_receipts(&mut self) {
+        while self.awaiting_receipt_count() > 0 {
+            if self.scenario.is_past_deadline() {
+                self.report_timeout(
+                    "without the tick that they are owed",
+                    self.awaiting_receipt_count(),
+                );
                 break;
             }
-            if self.watches() {
-                let length = Duration::from_millis(self.chance.random_range(5_000..15_000));
-                self.session(Instant::now() + length, |sender| sender.owed() == 0)
-                    .await;
+            if self.is_watching() {
+                let duration = Duration::from_millis(self.rng.random_range(5_000..15_000));
+                self.run_session(Instant::now() + duration, |sender| {
+                    sender.awaiting_receipt_count() == 0
+                })
+                .await;
             } else {
-                sleep(LOOK).await;
-                let rows = self
-                    .stage
+                sleep(POLL_INTERVAL).await;
+                let watermarks = self
+                    .scenario
                     .receipts
                     .borrow()
                     .get(&self.account.device)
                     .cloned();
-                self.apply(&rows.unwrap_or_default(), |_| true);
+                self.apply_watermarks(&watermarks.unwrap_or_default(), |_| true);
             }
         }
-        self.stage
+        self.scenario
             .recorder
             .record(Event::Settled { client: self.run });
     }
 
-    async fn session(&mut self, until: Instant, enough: impl Fn(&Self) -> bool) {
+    async fn run_session(&mut self, deadline: Instant, is_done: impl Fn(&Self) -> bool) {
         let hello = Hello {
-            watch: self.watches(),
+            watch: self.is_watching(),
             ..Hello::default()
         };
-        let node = self.stage.draw_node(self.chance);
-        let connected = client::connect(self.stage, node, self.account, hello).await;
-        let Some((mut line, welcome)) = connected else {
-            return sleep(Duration::from_millis(self.chance.random_range(20..300))).await;
+        let node = self.scenario.pick_node(self.rng);
+        let connected = client::connect(self.scenario, node, self.account, hello).await;
+        let Some((mut conn, welcome)) = connected else {
+            return sleep(Duration::from_millis(self.rng.random_range(20..300))).await;
         };
-        let made_ms = welcome.server_time_ms;
-        self.overtaken = None;
-        self.forget_watch();
-        if self.unanswered() > 0 && self.chance.random_bool(NEW_CHAIN) {
-            self.open_chain();
+        let sent_at_ms = welcome.server_time_ms;
+        self.held_back = None;
+        self.reset_watch();
+        if self.pending_count() > 0 && self.rng.random_bool(NEW_PRODUCER_PROBABILITY) {
+            self.start_new_producer();
         }
-        self.again(&line, |state| state == State::Unanswered);
-        let mut heard = Instant::now();
+        self.resend(&conn, |state| state == State::Pending);
+        let mut last_frame_at = Instant::now();
         let mut next_send = Instant::now();
-        while !enough(self) {
+        while !is_done(self) {
             let frame = tokio::select! {
                 biased;
-                frame = line.next() => match frame {
+                frame = conn.next_frame() => match frame {
                     Some(frame) => frame,
                     None => return,
                 },
-                () = sleep_until(next_send), if self.may_send() => {
-                    self.send_new(&line, made_ms);
-                    next_send += Duration::from_millis(self.pause_ms());
+                () = sleep_until(next_send), if self.can_send() => {
+                    self.send_new(&conn, sent_at_ms);
+                    next_send += Duration::from_millis(self.next_delay_ms());
                     continue;
                 }
-                () = sleep_until(until) => return,
-                () = sleep_until(heard + SILENCE_MAX), if self.unanswered() > 0 => return,
+                () = sleep_until(deadline) => return,
+                () = sleep_until(last_frame_at + SILENCE_MAX), if self.pending_count() > 0 => return,
             };
-            heard = Instant::now();
-            if let Turn::HangUp = self.on_frame(&line, frame) {
-                return sleep(Duration::from_millis(self.chance.random_range(10..200))).await;
+            last_frame_at = Instant::now();
+            if let NextAction::Disconnect = self.handle_frame(&conn, frame) {
+                return sleep(Duration::from_millis(self.rng.random_range(10..200))).await;
             }
         }
     }
 
-    fn watches(&self) -> bool {
-        let missed = self.stage.missed.borrow();
-        self.account.watches || missed.contains(&self.account.device)
+    fn is_watching(&self) -> bool {
+        let missed = self.scenario.missed_receipts.borrow();
+        self.account.watches_receipts || missed.contains(&self.account.device)
     }
 
     /// Receipts of an earlier watch say nothing about receipts that were missed since.
-    fn forget_watch(&mut self) {
-        self.marks = Marks::default();
+    fn reset_watch(&mut self) {
+        self.watermarks = Watermarks::default();
         self.sent.iter_mut().for_each(|sent| sent.covered = false);
     }
 
     /// Puts unanswered messages into a new chain, in order and under the same ids.
-    fn open_chain(&mut self) {
-        self.chain = self.chance.random_range(1..u64::MAX);
+    fn start_new_producer(&mut self) {
+        self.producer_id = self.rng.random_range(1..u64::MAX);
         self.positions.clear();
         for sent in &mut self.sent {
-            if sent.state == State::Unanswered {
-                sent.send.producer_id = self.chain;
-                sent.send.position = next(&mut self.positions, &sent.send.to);
+            if sent.state == State::Pending {
+                sent.send.producer_id = self.producer_id;
+                sent.send.position = next_position(&mut self.positions, &sent.send.to);
             }
         }
     }
 
     /// Half of the pauses are zero, which makes bursts.
-    fn pause_ms(&mut self) -> u64 {
-        if self.chance.random_bool(0.5) {
+    fn next_delay_ms(&mut self) -> u64 {
+        if self.rng.random_bool(0.5) {
             0
         } else {
-            self.chance.random_range(0..2_500)
+            self.rng.random_range(0..2_500)
         }
     }
 
-    fn may_send(&self) -> bool {
-        self.left > 0 && self.unanswered() < PIPELINE
+    fn can_send(&self) -> bool {
+        self.remaining > 0 && self.pending_count() < IN_FLIGHT_MAX
     }
 
-    fn send_new(&mut self, line: &Line, made_ms: u64) {
-        let send = self.make(made_ms);
-        self.left -= 1;
+    fn send_new(&mut self, conn: &ClientConnection, sent_at_ms: u64) {
+        let send = self.new_message(sent_at_ms);
+        self.remaining -= 1;
         let short_lived = send.ttl_ms > 0;
-        self.stage.recorder.record(Event::Sent {
+        self.scenario.recorder.record(Event::Sent {
             client: self.run,
             to: send.to.clone(),
             id: send.id.clone(),
@@ -235,40 +247,38 @@ impl<'a> Sender<'a> {
             // The nodes' clocks, which may be ahead, decide when it expires.
             ttl_ms: short_lived.then(|| send.ttl_ms - CLOCK_ERROR_MAX_MS),
         });
-        self.sent.push(Sent {
+        self.sent.push(SentMessage {
             send: send.clone(),
-            state: State::Unanswered,
+            state: State::Pending,
             covered: true,
         });
-        if self.overtaken.is_none() && self.chance.random_bool(OVERTAKEN) {
-            self.overtaken = Some(send);
+        if self.held_back.is_none() && self.rng.random_bool(REORDER_PROBABILITY) {
+            self.held_back = Some(send);
             return;
         }
-        line.say(client_frame::Frame::Send(send));
-        if let Some(overtaken) = self.overtaken.take() {
-            line.say(client_frame::Frame::Send(overtaken));
+        conn.send_frame(client_frame::Frame::Send(send));
+        if let Some(held_back) = self.held_back.take() {
+            conn.send_frame(client_frame::Frame::Send(held_back));
         }
     }
 
-    fn make(&mut self, made_ms: u64) -> Send {
+    fn new_message(&mut self, sent_at_ms: u64) -> Send {
         let others: Vec<&Account> = self
-            .stage
-            .cast
+            .scenario
+            .accounts
             .iter()
             .filter(|other| other.device.user != self.account.device.user)
             .collect();
-        let to = &others[self.chance.random_range(0..others.len())]
-            .device
-            .user;
-        let length = if self.chance.random_bool(TOO_LARGE) {
+        let to = &others[self.rng.random_range(0..others.len())].device.user;
+        let length = if self.rng.random_bool(OVERSIZE_PROBABILITY) {
             BODY_BYTES_MAX + 1
         } else {
-            self.chance.random_range(1..200)
+            self.rng.random_range(1..200)
         };
         let mut body = vec![0; length];
-        self.chance.fill(&mut body[..]);
-        let ttl_ms = if self.chance.random_bool(SHORT_LIVED) {
-            self.chance.random_range(TTL_MS)
+        self.rng.fill(&mut body[..]);
+        let ttl_ms = if self.rng.random_bool(SHORT_TTL_PROBABILITY) {
+            self.rng.random_range(TTL_MS)
         } else {
             0
         };
@@ -278,15 +288,15 @@ impl<'a> Sender<'a> {
                 "{}/{}-{}-{}",
                 device.user,
                 device.device,
-                self.name,
+                self.client_index,
                 self.sent.len()
             ),
             to: to.clone(),
-            producer_id: self.chain,
-            position: next(&mut self.positions, to),
+            producer_id: self.producer_id,
+            position: next_position(&mut self.positions, to),
             kind: Kind::Data.into(),
             body: body.into(),
-            sent_at_ms: made_ms,
+            sent_at_ms,
             ttl_ms,
             urgent: false,
             relates_to: None,
@@ -296,57 +306,58 @@ impl<'a> Sender<'a> {
     }
 
     /// Sends messages in such a state again, in order and under the same ids.
-    fn again(&self, line: &Line, which: impl Fn(State) -> bool) {
-        for sent in self.sent.iter().filter(|sent| which(sent.state)) {
-            line.say(client_frame::Frame::Send(sent.send.clone()));
+    fn resend(&self, conn: &ClientConnection, filter: impl Fn(State) -> bool) {
+        for sent in self.sent.iter().filter(|sent| filter(sent.state)) {
+            conn.send_frame(client_frame::Frame::Send(sent.send.clone()));
         }
     }
 
     /// Asks for the state of messages that are not read yet. Until the answers come, no receipt counts for them.
-    fn ask(&mut self, line: &Line) {
-        self.forget_watch();
-        let open = |state| matches!(state, State::Accepted(_, tick) if tick < Tick::Read);
-        self.again(line, open);
+    fn query_status(&mut self, conn: &ClientConnection) {
+        self.reset_watch();
+        let is_unread =
+            |state| matches!(state, State::Accepted(_, status) if status < DeliveryStatus::Read);
+        self.resend(conn, is_unread);
     }
 
-    fn on_frame(&mut self, line: &Line, frame: server_frame::Frame) -> Turn {
+    fn handle_frame(&mut self, conn: &ClientConnection, frame: server_frame::Frame) -> NextAction {
         match frame {
-            server_frame::Frame::Send(response) => self.on_answer(response),
+            server_frame::Frame::Send(response) => self.handle_send_response(response),
             server_frame::Frame::Receipts(receipts) => {
                 if receipts.missed_up_to > 0 {
-                    self.ask(line);
+                    self.query_status(conn);
                 }
                 for receipt in &receipts.receipts {
-                    if !self.marks.note(receipt) {
-                        return self.complain(receipt);
+                    if !self.watermarks.record(receipt) {
+                        return self.report_unexpected(receipt);
                     }
                 }
-                self.apply_marks();
-                Turn::GoOn
+                self.apply_watch_receipts();
+                NextAction::Continue
             }
             // Receipts written before this frame were missed. Later ones arrive, even while the leader changes.
             server_frame::Frame::Watching(_) => {
-                self.ask(line);
-                Turn::GoOn
+                self.query_status(conn);
+                NextAction::Continue
             }
             server_frame::Frame::Goodbye(goodbye) => {
                 let error = goodbye.error.unwrap_or_default();
                 if !error.retryable {
-                    self.complain(&error);
+                    self.report_unexpected(&error);
                 }
-                Turn::HangUp
+                NextAction::Disconnect
             }
-            other => self.complain(&other),
+            other => self.report_unexpected(&other),
         }
     }
 
-    fn on_answer(&mut self, response: SendResponse) -> Turn {
+    fn handle_send_response(&mut self, response: SendResponse) -> NextAction {
         let (client, to, id) = (self.run, response.to.clone(), response.id.clone());
-        let Some(at) = self.find(&to, &id) else {
-            return self.complain(&response);
+        let Some(index) = self.find(&to, &id) else {
+            return self.report_unexpected(&response);
         };
         if let Some(error) = &response.error {
-            self.stage.recorder.record(Event::Rejected {
+            self.scenario.recorder.record(Event::Rejected {
                 client,
                 to,
                 id,
@@ -354,23 +365,23 @@ impl<'a> Sender<'a> {
                 retryable: error.retryable,
             });
             if error.code() == Code::UnknownProducer {
-                self.open_chain();
+                self.start_new_producer();
             }
             // Messages sent after this one have a gap before them. A new session sends all of them again, in order.
             return if error.retryable {
-                Turn::HangUp
+                NextAction::Disconnect
             } else {
-                self.sent[at].state = State::Rejected;
-                Turn::GoOn
+                self.sent[index].state = State::Rejected;
+                NextAction::Continue
             };
         }
-        let cursor = place(response.message_ref.expect("what is accepted has a place"));
-        match self.sent[at].state {
-            State::Accepted(..) => self.stage.saw("dedup hit"),
-            _ => self.sent[at].state = State::Accepted(cursor, Tick::Accepted),
+        let cursor = to_message_ref(response.message_ref.expect("what is accepted has a place"));
+        match self.sent[index].state {
+            State::Accepted(..) => self.scenario.count_event("dedup hit"),
+            _ => self.sent[index].state = State::Accepted(cursor, DeliveryStatus::Accepted),
         }
-        self.sent[at].covered = true;
-        self.stage.recorder.record(Event::Accepted {
+        self.sent[index].covered = true;
+        self.scenario.recorder.record(Event::Accepted {
             client,
             to,
             id,
@@ -378,13 +389,13 @@ impl<'a> Sender<'a> {
         });
         match response.status() {
             Status::Accepted => {}
-            Status::Delivered => self.tick(at, Tick::Delivered),
-            Status::Read => self.tick(at, Tick::Read),
-            Status::Expired => self.tick(at, Tick::Expired),
-            _ => return self.complain(&response),
+            Status::Delivered => self.update_status(index, DeliveryStatus::Delivered),
+            Status::Read => self.update_status(index, DeliveryStatus::Read),
+            Status::Expired => self.update_status(index, DeliveryStatus::Expired),
+            _ => return self.report_unexpected(&response),
         }
-        self.apply_marks();
-        Turn::GoOn
+        self.apply_watch_receipts();
+        NextAction::Continue
     }
 
     fn find(&self, to: &str, id: &str) -> Option<usize> {
@@ -392,75 +403,76 @@ impl<'a> Sender<'a> {
         sent.position(|sent| sent.send.to == to && sent.send.id == id)
     }
 
-    fn apply_marks(&mut self) {
-        let marks = std::mem::take(&mut self.marks);
-        self.apply(&marks, |sent| sent.covered);
-        self.marks = marks;
+    fn apply_watch_receipts(&mut self) {
+        let watermarks = std::mem::take(&mut self.watermarks);
+        self.apply_watermarks(&watermarks, |sent| sent.covered);
+        self.watermarks = watermarks;
     }
 
     /// Records new ticks.
-    fn apply(&mut self, marks: &Marks, counts: impl Fn(&Sent) -> bool) {
-        for at in 0..self.sent.len() {
-            let sent = &self.sent[at];
-            if let State::Accepted(place, _) = sent.state
-                && counts(sent)
-                && let Some(tick) = marks.tick(&sent.send.to, place)
+    fn apply_watermarks(&mut self, watermarks: &Watermarks, filter: impl Fn(&SentMessage) -> bool) {
+        for index in 0..self.sent.len() {
+            let sent = &self.sent[index];
+            if let State::Accepted(message_ref, _) = sent.state
+                && filter(sent)
+                && let Some(status) = watermarks.status(&sent.send.to, message_ref)
             {
-                self.tick(at, tick);
+                self.update_status(index, status);
             }
         }
     }
 
     /// Records a tick if it is new.
-    fn tick(&mut self, at: usize, tick: Tick) {
-        let sent = &mut self.sent[at];
-        let State::Accepted(place, known) = sent.state else {
+    fn update_status(&mut self, index: usize, status: DeliveryStatus) {
+        let sent = &mut self.sent[index];
+        let State::Accepted(message_ref, current) = sent.state else {
             return;
         };
-        if known < tick {
-            sent.state = State::Accepted(place, tick);
-            self.stage.recorder.record(Event::Ticked {
+        if current < status {
+            sent.state = State::Accepted(message_ref, status);
+            self.scenario.recorder.record(Event::Ticked {
                 client: self.run,
                 to: sent.send.to.clone(),
                 id: sent.send.id.clone(),
-                tick,
+                tick: status,
             });
         }
     }
 
-    fn unanswered(&self) -> usize {
-        let unanswered = |sent: &&Sent| sent.state == State::Unanswered;
-        self.sent.iter().filter(unanswered).count()
+    fn pending_count(&self) -> usize {
+        let is_pending = |sent: &&SentMessage| sent.state == State::Pending;
+        self.sent.iter().filter(is_pending).count()
     }
 
-    fn owed(&self) -> usize {
+    fn awaiting_receipt_count(&self) -> usize {
         let me = &self.account.device.user;
-        let owed = |sent: &&Sent| match sent.state {
-            State::Accepted(_, Tick::Accepted) => true,
-            State::Accepted(at, Tick::Delivered) => {
-                self.stage.recorder.is_read(&sent.send.to, me, at)
-            }
+        let is_awaiting_receipt = |sent: &&SentMessage| match sent.state {
+            State::Accepted(_, DeliveryStatus::Accepted) => true,
+            State::Accepted(message_ref, DeliveryStatus::Delivered) => self
+                .scenario
+                .recorder
+                .is_read(&sent.send.to, me, message_ref),
             _ => false,
         };
-        self.sent.iter().filter(owed).count()
+        self.sent.iter().filter(is_awaiting_receipt).count()
     }
 
     /// Reports an answer that a server must not give to a sender here.
-    fn complain(&self, of: &impl std::fmt::Debug) -> Turn {
-        self.stage
-            .complain(format!("{} was told {of:?}", self.account.device));
-        Turn::HangUp
+    fn report_unexpected(&self, response: &impl std::fmt::Debug) -> NextAction {
+        self.scenario
+            .report_violation(format!("{} was told {response:?}", self.account.device));
+        NextAction::Disconnect
     }
 
-    fn gave_up(&self, what: &str, count: usize) {
-        self.stage.complain(format!(
-            "{:?} of {} has {count} messages {what} at the deadline",
+    fn report_timeout(&self, description: &str, count: usize) {
+        self.scenario.report_violation(format!(
+            "{:?} of {} has {count} messages {description} at the deadline",
             self.run, self.account.device
         ));
     }
 }
 
-fn next(positions: &mut BTreeMap<String, u64>, to: &str) -> u64 {
+fn next_position(positions: &mut BTreeMap<String, u64>, to: &str) -> u64 {
     let position = positions.entry(to.to_owned()).or_default();
     *position += 1;
     *position

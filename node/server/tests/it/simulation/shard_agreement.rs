@@ -10,7 +10,7 @@ use roost_state::storage::{Read, value};
 /// Returns each fact that only one of its two shards has. The outboxes must be empty.
 pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
     // Each fact is written as the same text by both sides.
-    let (mut one, mut other) = (BTreeSet::new(), BTreeSet::new());
+    let (mut first_side, mut second_side) = (BTreeSet::new(), BTreeSet::new());
     let (mut accounts, mut subscriptions) = (BTreeSet::new(), Vec::new());
     for &(store, home) in shards {
         let reader = Reader::new(store, home);
@@ -18,7 +18,7 @@ pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
             let name = user.as_str();
             let (group, members) = reader.group(name).expect("readable");
             for (number, member) in members {
-                one.insert(membership(
+                first_side.insert(describe_membership(
                     &member.user,
                     number,
                     (name, row.incarnation),
@@ -28,7 +28,7 @@ pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
             for (group, _) in reader.memberships(name).expect("readable") {
                 let row = value::get(store, &Key::Membership(home, name, &group));
                 let row: MembershipRow = row.expect("readable").expect("it is listed");
-                other.insert(membership(
+                second_side.insert(describe_membership(
                     name,
                     row.number,
                     (&group, row.incarnation),
@@ -41,21 +41,27 @@ pub(super) fn disagreements(shards: &[(&dyn Read, Home)]) -> Vec<String> {
         }
     }
     // An entry for an erased account has no other half.
-    for (name, it) in subscriptions
+    for (name, entry) in subscriptions
         .iter()
-        .filter(|(_, it)| accounts.contains(&it.user))
+        .filter(|(_, entry)| accounts.contains(&entry.user))
     {
-        let peer = &it.user;
-        one.extend(it.is_subscribed.then(|| format!("{name} sees {peer}")));
-        one.extend(it.is_pending_out.then(|| format!("{name} asks {peer}")));
-        other.extend(it.is_subscriber.then(|| format!("{peer} sees {name}")));
-        other.extend(it.is_pending_in.then(|| format!("{peer} asks {name}")));
+        let peer = &entry.user;
+        first_side.extend(entry.is_subscribed.then(|| format!("{name} sees {peer}")));
+        first_side.extend(entry.is_pending_out.then(|| format!("{name} asks {peer}")));
+        second_side.extend(entry.is_subscriber.then(|| format!("{peer} sees {name}")));
+        second_side.extend(entry.is_pending_in.then(|| format!("{peer} asks {name}")));
     }
-    let only = one.symmetric_difference(&other);
-    only.map(|fact| format!("only one shard has: {fact}"))
+    let unmatched = first_side.symmetric_difference(&second_side);
+    unmatched
+        .map(|fact| format!("only one shard has: {fact}"))
         .collect()
 }
 
-fn membership(user: &str, number: u64, (group, incarnation): (&str, u64), name: &str) -> String {
+fn describe_membership(
+    user: &str,
+    number: u64,
+    (group, incarnation): (&str, u64),
+    name: &str,
+) -> String {
     format!("{user} is member {number} of {group}/{incarnation}, named {name}")
 }

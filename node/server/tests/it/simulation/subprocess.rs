@@ -11,41 +11,42 @@ use std::{fs, thread};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
-use super::run::{Plan, Told};
+use super::run::{Plan, RunResult};
 
 /// The test that runs one plan when the variables below are set.
-const TEST: &str = "simulation::every_seed_keeps_every_promise";
-const PLAN: &str = "ROOST_SIMULATION_PLAN";
-const RESULT: &str = "ROOST_SIMULATION_RESULT";
+const ENTRY_TEST: &str = "simulation::every_seed_upholds_all_guarantees";
+const PLAN_ENV: &str = "ROOST_SIMULATION_PLAN";
+const RESULT_ENV: &str = "ROOST_SIMULATION_RESULT";
 /// A filter in the syntax of `tracing` for the nodes' logs, which are kept beside the result. Without it nothing is
 /// logged.
-const LOG: &str = "ROOST_SIMULATION_LOG";
-const RANDOMNESS: &str = "ROOST_SIMULATION_RANDOMNESS";
+const LOG_ENV: &str = "ROOST_SIMULATION_LOG";
+const RANDOMNESS_ENV: &str = "ROOST_SIMULATION_RANDOMNESS";
 /// A run takes a second or two. After this time it is considered to hang.
-const LIMIT: Duration = Duration::from_secs(120);
-const LOOK: Duration = Duration::from_millis(5);
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Stamps log lines with the run's virtual time.
 struct VirtualTime;
 
 impl FormatTime for VirtualTime {
-    fn format_time(&self, line: &mut Writer<'_>) -> std::fmt::Result {
-        thread_local!(static BEGAN: tokio::time::Instant = tokio::time::Instant::now());
+    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
+        thread_local!(static STARTED: tokio::time::Instant = tokio::time::Instant::now());
         write!(
-            line,
+            writer,
             "{:.3}s",
-            BEGAN.with(tokio::time::Instant::elapsed).as_secs_f64()
+            STARTED.with(tokio::time::Instant::elapsed).as_secs_f64()
         )
     }
 }
 
 /// Runs the plan that this process was started with, if there is one.
-pub(super) fn play() -> bool {
-    let (Ok(plan), Some(result)) = (std::env::var(PLAN), std::env::var_os(RESULT)) else {
+pub(super) fn run_if_child() -> bool {
+    let (Ok(plan), Some(result_path)) = (std::env::var(PLAN_ENV), std::env::var_os(RESULT_ENV))
+    else {
         return false;
     };
     let plan: Plan = serde_json::from_str(&plan).expect("the parent wrote it");
-    if let Ok(filter) = std::env::var(LOG) {
+    if let Ok(filter) = std::env::var(LOG_ENV) {
         tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_timer(VirtualTime)
@@ -53,10 +54,10 @@ pub(super) fn play() -> bool {
             .init();
     }
     // A new thread has drawn no random values yet.
-    let told = thread::spawn(move || super::run::run(plan)).join();
-    let told = told.expect("the run ends, whatever it finds");
-    let told = serde_json::to_vec(&told).expect("plain data");
-    fs::write(result, told).expect("the parent reads it");
+    let result = thread::spawn(move || super::run::run(plan)).join();
+    let result = result.expect("the run ends, whatever it finds");
+    let result = serde_json::to_vec(&result).expect("plain data");
+    fs::write(result_path, result).expect("the parent reads it");
     true
 }
 
@@ -64,22 +65,22 @@ pub(super) fn play() -> bool {
 /// stop. `failpoints` is the promise to break, if there is one.
 pub(crate) fn run_all(
     plans: &[Plan],
-    sabotage: Option<&str>,
-    mut heard: impl FnMut(Result<Told, String>) -> bool + Send,
+    failpoint: Option<&str>,
+    mut on_result: impl FnMut(Result<RunResult, String>) -> bool + Send,
 ) {
     let workers = thread::available_parallelism().map_or(1, usize::from);
-    let (next, enough) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let heard = Mutex::new(&mut heard);
+    let (next, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let on_result = Mutex::new(&mut on_result);
     thread::scope(|scope| {
         for _ in 0..workers.min(plans.len()) {
             scope.spawn(|| {
                 while let Some(plan) = plans.get(next.fetch_add(1, Ordering::Relaxed))
-                    && !enough.load(Ordering::Relaxed)
+                    && !stop.load(Ordering::Relaxed)
                 {
-                    let told = run_one(*plan, sabotage);
-                    let mut heard = heard.lock().unwrap_or_else(PoisonError::into_inner);
-                    if !heard(told) {
-                        enough.store(true, Ordering::Relaxed);
+                    let result = run_one(*plan, failpoint);
+                    let mut on_result = on_result.lock().unwrap_or_else(PoisonError::into_inner);
+                    if !on_result(result) {
+                        stop.store(true, Ordering::Relaxed);
                     }
                 }
             });
@@ -88,54 +89,54 @@ pub(crate) fn run_all(
 }
 
 /// Runs a plan in a separate process.
-pub(crate) fn run_one(plan: Plan, sabotage: Option<&str>) -> Result<Told, String> {
-    static NUMBER: AtomicUsize = AtomicUsize::new(0);
-    let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+pub(crate) fn run_one(plan: Plan, failpoint: Option<&str>) -> Result<RunResult, String> {
+    static NEXT_RUN: AtomicUsize = AtomicUsize::new(0);
+    let number = NEXT_RUN.fetch_add(1, Ordering::Relaxed);
     let name = format!("run-{}-{number}", std::process::id());
-    let path = |ending: &str| directory().join(format!("{name}.{ending}"));
+    let path = |extension: &str| directory().join(format!("{name}.{extension}"));
     let output = fs::File::create(path("log")).expect("the target directory can be written");
     let errors = output.try_clone().expect("a file can be shared");
     let mut command = Command::new(std::env::current_exe().expect("a test knows its program"));
     command
-        .args([TEST, "--exact", "--include-ignored", "--nocapture"])
-        .env(PLAN, serde_json::to_string(&plan).expect("plain data"))
-        .env(RESULT, path("json"))
-        .env(RANDOMNESS, plan.seed.to_string())
-        .env("LD_PRELOAD", randomness())
+        .args([ENTRY_TEST, "--exact", "--include-ignored", "--nocapture"])
+        .env(PLAN_ENV, serde_json::to_string(&plan).expect("plain data"))
+        .env(RESULT_ENV, path("json"))
+        .env(RANDOMNESS_ENV, plan.seed.to_string())
+        .env("LD_PRELOAD", randomness_library())
         .env_remove("ROOST_FAILPOINT")
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors);
-    if let Some(sabotage) = sabotage {
-        command.env("ROOST_FAILPOINT", sabotage);
+    if let Some(failpoint) = failpoint {
+        command.env("ROOST_FAILPOINT", failpoint);
     }
     let mut child = command.spawn().expect("this program can be started");
-    let began = Instant::now();
-    let ended = loop {
+    let started = Instant::now();
+    let succeeded = loop {
         match child.try_wait().expect("it is our own child") {
             Some(status) => break status.success(),
-            None if began.elapsed() > LIMIT => {
+            None if started.elapsed() > RUN_TIMEOUT => {
                 let _ = child.kill();
                 let _ = child.wait();
                 break false;
             }
-            None => thread::sleep(LOOK),
+            None => thread::sleep(POLL_INTERVAL),
         }
     };
-    let told = fs::read(path("json")).ok().filter(|_| ended);
-    let told = told.and_then(|told| serde_json::from_slice::<Told>(&told).ok());
+    let result = fs::read(path("json")).ok().filter(|_| succeeded);
+    let result = result.and_then(|result| serde_json::from_slice::<RunResult>(&result).ok());
     let _ = fs::remove_file(path("json"));
-    match told {
-        Some(told) => {
-            if told.found.is_empty() {
+    match result {
+        Some(result) => {
+            if result.found.is_empty() {
                 let _ = fs::remove_file(path("log"));
             }
-            Ok(told)
+            Ok(result)
         }
         None => Err(format!(
             "seed {} gave no result after {:?}; its output is in {}",
             plan.seed,
-            began.elapsed(),
+            started.elapsed(),
             path("log").display()
         )),
     }
@@ -147,18 +148,18 @@ fn directory() -> &'static Path {
 
 /// The library that replaces the system's random values, compiled once per process. A system that links Rust has a C
 /// compiler.
-fn randomness() -> &'static Path {
+fn randomness_library() -> &'static Path {
     static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
     LIBRARY.get_or_init(|| {
         let library = directory().join("randomness.so");
-        let fresh = directory().join(format!("randomness-{}.so", std::process::id()));
+        let temp_path = directory().join(format!("randomness-{}.so", std::process::id()));
         let source = concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/tests/it/simulation/randomness.c"
         );
         let compiled = Command::new("cc")
             .args(["-O2", "-Wall", "-shared", "-fPIC", "-o"])
-            .arg(&fresh)
+            .arg(&temp_path)
             .arg(source)
             .status();
         assert!(
@@ -166,7 +167,7 @@ fn randomness() -> &'static Path {
             "cc cannot compile {source}"
         );
         // Another process may be compiling it too.
-        fs::rename(&fresh, &library).expect("the target directory can be written");
+        fs::rename(&temp_path, &library).expect("the target directory can be written");
         library
     })
 }

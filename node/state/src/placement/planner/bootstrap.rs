@@ -5,22 +5,26 @@ use std::collections::BTreeMap;
 use roost_base::types::{ReplicaId, ShardId};
 use roost_proto::storage::{ReplicaPlacement, ShardPlacement};
 
-use super::{Node, Shard, Situation, next_leaders, next_moves};
+use super::{Node, PlannerInput, Shard, next_leaders, next_moves};
 
 /// Places every user shard and, last, the meta shard, each on `copies` nodes, or on all nodes if there are fewer. The
 /// preferred leader comes first. Replica ids count from 1 in the order of the result.
 #[must_use]
-pub fn place(nodes: &[Node], shards: u32, copies: u32) -> Vec<ShardPlacement> {
+pub fn initial_placement(
+    nodes: &[Node],
+    shards: u32,
+    replication_factor: u32,
+) -> Vec<ShardPlacement> {
     let shards = (0..shards).map(ShardId).chain([ShardId::META]);
-    let without_copies = |shard| Shard {
+    let empty_shard = |shard| Shard {
         shard,
-        copies: Vec::new(),
+        replicas: Vec::new(),
     };
-    let mut shards: Vec<Shard> = shards.map(without_copies).collect();
-    settle(nodes, &mut shards, copies as usize);
+    let mut shards: Vec<Shard> = shards.map(empty_shard).collect();
+    converge(nodes, &mut shards, replication_factor as usize);
     let mut replica = 0;
-    let placed = shards.into_iter().map(|shard| {
-        let replicas = shard.copies.into_iter().map(|(_, node)| {
+    let placements = shards.into_iter().map(|shard| {
+        let replicas = shard.replicas.into_iter().map(|(_, node)| {
             replica += 1;
             let node = node.to_string();
             ReplicaPlacement { replica, node }
@@ -31,45 +35,49 @@ pub fn place(nodes: &[Node], shards: u32, copies: u32) -> Vec<ShardPlacement> {
             is_outdated: false,
         }
     });
-    placed.collect()
+    placements.collect()
 }
 
 /// Carries out all moves and changes of leaders, as if they took no time, until none is left.
-fn settle(nodes: &[Node], shards: &mut [Shard], copies: usize) {
+fn converge(nodes: &[Node], shards: &mut [Shard], replication_factor: usize) {
     let mut next = 1;
     loop {
-        let moves = next_moves(&at_rest(nodes, shards, copies)).into_iter();
+        let moves = next_moves(&idle_input(nodes, shards, replication_factor)).into_iter();
         let moves: BTreeMap<_, _> = moves.map(|(planned, _)| (planned.shard, planned)).collect();
         if moves.is_empty() {
             break;
         }
         for shard in &mut *shards {
             if let Some(planned) = moves.get(&shard.shard) {
-                shard.finish(planned, ReplicaId(next));
+                shard.finish_move(planned, ReplicaId(next));
                 next += 1;
             }
         }
     }
     loop {
-        let leaders = next_leaders(&at_rest(nodes, shards, copies)).into_iter();
+        let leaders = next_leaders(&idle_input(nodes, shards, replication_factor)).into_iter();
         let leaders: BTreeMap<_, _> = leaders.collect();
         if leaders.is_empty() {
             return;
         }
         for shard in &mut *shards {
             if let Some(leader) = leaders.get(&shard.shard) {
-                shard.prefer(*leader);
+                shard.prefer_leader(*leader);
             }
         }
     }
 }
 
-fn at_rest<'a>(nodes: &'a [Node], shards: &'a [Shard], copies: usize) -> Situation<'a> {
-    Situation {
+fn idle_input<'a>(
+    nodes: &'a [Node],
+    shards: &'a [Shard],
+    replication_factor: usize,
+) -> PlannerInput<'a> {
+    PlannerInput {
         nodes,
         shards,
-        under_way: &[],
-        copies,
+        active_moves: &[],
+        replication_factor,
         moves_per_node: usize::MAX,
     }
 }

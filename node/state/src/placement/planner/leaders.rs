@@ -5,94 +5,94 @@ use std::collections::{BTreeSet, VecDeque};
 
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 
-use super::Situation;
+use super::PlannerInput;
 use crate::placement::voters;
 
 /// The changes of preferred leaders that should happen now: each named replica becomes the first of its shard. A shard
 /// whose preferred leader is not fit gets another one at once. If there is no such shard, each node gives away at most
 /// one leadership, until the numbers of the fit nodes differ by at most one.
 #[must_use]
-pub fn next_leaders(situation: &Situation<'_>) -> Vec<(ShardId, ReplicaId)> {
-    let mut leaders = Leaders::new(situation);
-    let replaced = leaders.replace_unfit();
+pub fn next_leaders(input: &PlannerInput<'_>) -> Vec<(ShardId, ReplicaId)> {
+    let mut balancer = LeaderBalancer::new(input);
+    let replaced = balancer.replace_ineligible();
     if replaced.is_empty() {
-        return leaders.even_out();
+        return balancer.rebalance();
     }
     replaced
 }
 
-struct Leaders {
-    shards: Vec<Led>,
-    nodes: Vec<Leader>,
+struct LeaderBalancer {
+    shards: Vec<ShardLeadership>,
+    nodes: Vec<LeaderLoad>,
 }
 
-struct Led {
+struct ShardLeadership {
     shard: ShardId,
     /// The node of the preferred leader, if it is fit.
     leader: Option<usize>,
     /// The other replicas that could lead, and their nodes.
-    others: Vec<(ReplicaId, usize)>,
+    candidates: Vec<(ReplicaId, usize)>,
 }
 
 /// A node that is fit to lead.
 #[derive(Clone, Default)]
-struct Leader {
+struct LeaderLoad {
     /// The number of shards that prefer it.
-    leads: usize,
+    leader_count: usize,
     /// Those of them whose preferred leader has not changed in this call.
-    gives: Vec<usize>,
+    transferable: Vec<usize>,
 }
 
 /// The way by which a search came to a node: the shard whose leadership would move there, its replica there, and the
 /// node that has the leadership.
-type Step = (usize, ReplicaId, usize);
+type Hop = (usize, ReplicaId, usize);
 
-impl Leaders {
-    fn new(situation: &Situation<'_>) -> Self {
-        let mut fit: Vec<NodeId> = Vec::with_capacity(situation.nodes.len());
-        fit.extend(
-            situation
+impl LeaderBalancer {
+    fn new(input: &PlannerInput<'_>) -> Self {
+        let mut eligible: Vec<NodeId> = Vec::with_capacity(input.nodes.len());
+        eligible.extend(
+            input
                 .nodes
                 .iter()
-                .filter(|n| n.may_lead())
+                .filter(|n| n.is_eligible_leader())
                 .map(|n| n.id),
         );
-        fit.sort_unstable();
-        let index = |node: NodeId| fit.binary_search(&node).ok();
+        eligible.sort_unstable();
+        let index = |node: NodeId| eligible.binary_search(&node).ok();
         let leaving: BTreeSet<ReplicaId> =
-            situation.under_way.iter().filter_map(|m| m.from).collect();
-        let shards = situation.shards.iter().map(|shard| {
-            let others = voters(&shard.copies)
+            input.active_moves.iter().filter_map(|m| m.from).collect();
+        let shards = input.shards.iter().map(|shard| {
+            let candidates = voters(&shard.replicas)
                 .iter()
                 .skip(1)
                 .filter(|(replica, _)| !leaving.contains(replica));
-            Led {
+            ShardLeadership {
                 shard: shard.shard,
-                leader: shard.copies.first().and_then(|(_, node)| index(*node)),
-                others: others
+                leader: shard.replicas.first().and_then(|(_, node)| index(*node)),
+                candidates: candidates
                     .filter_map(|&(replica, node)| Some((replica, index(node)?)))
                     .collect(),
             }
         });
-        let mut shards: Vec<Led> = shards.collect();
+        let mut shards: Vec<ShardLeadership> = shards.collect();
         shards.sort_unstable_by_key(|shard| shard.shard);
-        let mut nodes = vec![Leader::default(); fit.len()];
-        for (at, shard) in shards.iter().enumerate() {
+        let mut nodes = vec![LeaderLoad::default(); eligible.len()];
+        for (position, shard) in shards.iter().enumerate() {
             if let Some(leader) = shard.leader {
-                nodes[leader].leads += 1;
-                nodes[leader].gives.push(at);
+                nodes[leader].leader_count += 1;
+                nodes[leader].transferable.push(position);
             }
         }
         Self { shards, nodes }
     }
 
-    fn replace_unfit(&mut self) -> Vec<(ShardId, ReplicaId)> {
+    fn replace_ineligible(&mut self) -> Vec<(ShardId, ReplicaId)> {
         let nodes = &mut self.nodes;
-        let unfit = self.shards.iter().filter(|shard| shard.leader.is_none());
-        let replaced = unfit.filter_map(|shard| {
-            let others = shard.others.iter();
-            let &(replica, node) = others.min_by_key(|(_, node)| nodes[*node].leads)?;
-            nodes[node].leads += 1;
+        let ineligible = self.shards.iter().filter(|shard| shard.leader.is_none());
+        let replaced = ineligible.filter_map(|shard| {
+            let candidates = shard.candidates.iter();
+            let &(replica, node) = candidates.min_by_key(|(_, node)| nodes[*node].leader_count)?;
+            nodes[node].leader_count += 1;
             Some((shard.shard, replica))
         });
         replaced.collect()
@@ -100,53 +100,55 @@ impl Leaders {
 
     /// Moves leaderships along chains of shards, because a node may share no shard with the one that leads too few.
     /// Each chain reduces the sum of the squares of the numbers, so this ends after a limited number of calls.
-    fn even_out(&mut self) -> Vec<(ShardId, ReplicaId)> {
+    fn rebalance(&mut self) -> Vec<(ShardId, ReplicaId)> {
         let mut changes = Vec::new();
-        let mut givers: Vec<usize> = (0..self.nodes.len()).collect();
-        givers.sort_by_key(|&node| Reverse(self.nodes[node].leads));
+        let mut sources: Vec<usize> = (0..self.nodes.len()).collect();
+        sources.sort_by_key(|&node| Reverse(self.nodes[node].leader_count));
         // What an unsuccessful search has reached is of no use to a later one, which begins at a node that leads no
         // more.
-        let mut reached = vec![None; self.nodes.len()];
-        for from in givers {
-            if reached[from].is_some() {
+        let mut visited = vec![None; self.nodes.len()];
+        for from in sources {
+            if visited[from].is_some() {
                 continue;
             }
-            let Some(mut to) = self.search(from, &mut reached) else {
+            let Some(mut to) = self.find_target(from, &mut visited) else {
                 continue;
             };
-            self.nodes[from].leads -= 1;
-            self.nodes[to].leads += 1;
+            self.nodes[from].leader_count -= 1;
+            self.nodes[to].leader_count += 1;
             while to != from {
-                let Some((shard, replica, before)) = reached[to] else {
+                let Some((shard, replica, previous)) = visited[to] else {
                     break;
                 };
                 changes.push((self.shards[shard].shard, replica));
-                self.nodes[before].gives.retain(|given| *given != shard);
-                to = before;
+                self.nodes[previous]
+                    .transferable
+                    .retain(|other| *other != shard);
+                to = previous;
             }
-            reached.fill(None);
+            visited.fill(None);
         }
         changes
     }
 
     /// The nearest node that leads at least two shards fewer.
-    fn search(&self, from: usize, reached: &mut [Option<Step>]) -> Option<usize> {
-        let least = self.nodes.iter().map(|node| node.leads).min()?;
-        if self.nodes[from].leads < least + 2 {
+    fn find_target(&self, from: usize, visited: &mut [Option<Hop>]) -> Option<usize> {
+        let min_count = self.nodes.iter().map(|node| node.leader_count).min()?;
+        if self.nodes[from].leader_count < min_count + 2 {
             return None;
         }
-        let mut waiting = VecDeque::from([from]);
-        while let Some(node) = waiting.pop_front() {
-            for &shard in &self.nodes[node].gives {
-                for &(replica, next) in &self.shards[shard].others {
-                    if next == from || reached[next].is_some() {
+        let mut queue = VecDeque::from([from]);
+        while let Some(node) = queue.pop_front() {
+            for &shard in &self.nodes[node].transferable {
+                for &(replica, next) in &self.shards[shard].candidates {
+                    if next == from || visited[next].is_some() {
                         continue;
                     }
-                    reached[next] = Some((shard, replica, node));
-                    if self.nodes[next].leads + 2 <= self.nodes[from].leads {
+                    visited[next] = Some((shard, replica, node));
+                    if self.nodes[next].leader_count + 2 <= self.nodes[from].leader_count {
                         return Some(next);
                     }
-                    waiting.push_back(next);
+                    queue.push_back(next);
                 }
             }
         }

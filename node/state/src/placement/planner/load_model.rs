@@ -6,36 +6,36 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 
-use super::{Contact, Move, Situation, Standing};
+use super::{AdminState, Liveness, Move, PlannerInput};
 use crate::placement::keeps_majority;
 use crate::placement::ring::Ring;
 
-pub(super) struct Survey {
+pub(super) struct LoadModel {
     /// In the order of their ids.
     pub(super) nodes: Vec<NodeLoad>,
     /// In the order of their numbers.
-    pub(super) shards: Vec<Copies>,
+    pub(super) shards: Vec<ShardReplicas>,
     pub(super) zones: Vec<Zone>,
     /// The zones with nodes that take copies.
-    taking_zones: Vec<usize>,
+    target_zones: Vec<usize>,
     /// The zones with open nodes: the least load of these, and the zone.
     pub(super) open_zones: BTreeSet<(usize, usize)>,
-    pub(super) copies_wanted: usize,
+    pub(super) replication_factor: usize,
     pub(super) moves_per_node: usize,
     /// Built only when it must decide between equals: with 1,000 nodes that takes longer than all the rest.
     ring: OnceCell<Ring>,
 }
 
 /// Stands for a copy in the same outer zone. More than any number of copies in the same zone.
-const IN_OUTER_ZONE: usize = 1 << 10;
+const OUTER_ZONE_WEIGHT: usize = 1 << 10;
 
 /// A node, and how many replicas it has and gets.
 pub(super) struct NodeLoad {
     pub(super) id: NodeId,
     pub(super) zone: usize,
-    pub(super) standing: Standing,
-    pub(super) takes: bool,
-    pub(super) contact: Contact,
+    pub(super) state: AdminState,
+    pub(super) accepts_replicas: bool,
+    pub(super) liveness: Liveness,
     /// Number of replicas.
     pub(super) load: usize,
     /// Number of moves to the node, and away from it.
@@ -44,14 +44,14 @@ pub(super) struct NodeLoad {
 }
 
 /// A shard, and the replicas that it has now.
-pub(super) struct Copies {
+pub(super) struct ShardReplicas {
     pub(super) shard: ShardId,
-    pub(super) copies: Vec<(ReplicaId, usize)>,
+    pub(super) replicas: Vec<(ReplicaId, usize)>,
     pub(super) is_moving: bool,
     /// Whether most of the voters are not lost. Otherwise Raft can neither add nor remove a replica.
     pub(super) has_majority: bool,
     /// Whether most of the voters answer now. Otherwise the shard's moves wait.
-    pub(super) answers: bool,
+    pub(super) is_available: bool,
 }
 
 #[derive(Default)]
@@ -59,48 +59,48 @@ pub(super) struct Zone {
     /// The number of the larger zone in which it lies: that of the first zone there. A zone that lies in no other has its own.
     outer: usize,
     /// Number of nodes that take copies, including those to which no further move may start now.
-    pub(super) takers: usize,
+    pub(super) target_count: usize,
     /// Load and index of the nodes to which a move may start now.
     pub(super) open: BTreeSet<(usize, usize)>,
 }
 
 /// Replicas that cannot move away from their node.
 #[derive(Default)]
-pub(super) struct Stuck {
+pub(super) struct StuckReplicas {
     /// Their shards have lost their majority.
     pub(super) without_majority: usize,
     /// Every node that takes copies has one already.
     pub(super) without_target: usize,
     /// The most copies of a shard without a target.
-    pub(super) copies: usize,
+    pub(super) max_replica_count: usize,
 }
 
-impl Survey {
-    pub(super) fn new(situation: &Situation<'_>) -> Self {
-        let mut survey = Self {
-            nodes: Vec::with_capacity(situation.nodes.len()),
-            shards: Vec::with_capacity(situation.shards.len()),
+impl LoadModel {
+    pub(super) fn new(input: &PlannerInput<'_>) -> Self {
+        let mut model = Self {
+            nodes: Vec::with_capacity(input.nodes.len()),
+            shards: Vec::with_capacity(input.shards.len()),
             zones: Vec::new(),
-            taking_zones: Vec::new(),
+            target_zones: Vec::new(),
             open_zones: BTreeSet::new(),
-            copies_wanted: situation.copies,
-            moves_per_node: situation.moves_per_node,
+            replication_factor: input.replication_factor,
+            moves_per_node: input.moves_per_node,
             ring: OnceCell::new(),
         };
-        survey.add_nodes(situation);
-        survey.add_shards(situation);
-        survey.add_moves(situation.under_way);
-        for at in 0..survey.nodes.len() {
-            survey.open(at);
+        model.add_nodes(input);
+        model.add_shards(input);
+        model.add_moves(input.active_moves);
+        for index in 0..model.nodes.len() {
+            model.open(index);
         }
-        let taking = survey.zones.iter().enumerate();
-        let taking = taking.filter(|(_, zone)| zone.takers > 0);
-        survey.taking_zones = taking.map(|(at, _)| at).collect();
-        survey
+        let target_zones = model.zones.iter().enumerate();
+        let target_zones = target_zones.filter(|(_, zone)| zone.target_count > 0);
+        model.target_zones = target_zones.map(|(index, _)| index).collect();
+        model
     }
 
-    fn add_nodes(&mut self, situation: &Situation<'_>) {
-        let mut nodes: Vec<_> = situation.nodes.iter().collect();
+    fn add_nodes(&mut self, input: &PlannerInput<'_>) {
+        let mut nodes: Vec<_> = input.nodes.iter().collect();
         nodes.sort_unstable_by_key(|node| node.id);
         let (mut names, mut outer_names) = (BTreeMap::new(), BTreeMap::new());
         for node in nodes {
@@ -119,13 +119,13 @@ impl Survey {
                     ..Zone::default()
                 });
             }
-            self.zones[zone].takers += usize::from(node.may_take());
+            self.zones[zone].target_count += usize::from(node.is_eligible_target());
             self.nodes.push(NodeLoad {
                 id: node.id,
                 zone,
-                standing: node.standing,
-                takes: node.may_take(),
-                contact: node.contact,
+                state: node.state,
+                accepts_replicas: node.is_eligible_target(),
+                liveness: node.liveness,
                 load: 0,
                 incoming: 0,
                 outgoing: 0,
@@ -133,30 +133,32 @@ impl Survey {
         }
     }
 
-    fn add_shards(&mut self, situation: &Situation<'_>) {
-        for shard in situation.shards {
-            let known = |&(replica, node)| Some((replica, self.index(node)?));
-            let copies: Vec<_> = shard.copies.iter().filter_map(known).collect();
-            for (_, node) in &copies {
+    fn add_shards(&mut self, input: &PlannerInput<'_>) {
+        for shard in input.shards {
+            let resolve = |&(replica, node)| Some((replica, self.index(node)?));
+            let replicas: Vec<_> = shard.replicas.iter().filter_map(resolve).collect();
+            for (_, node) in &replicas {
                 self.nodes[*node].load += 1;
             }
-            let is_lost = |copy: &(_, usize)| self.is_lost(copy.1);
-            let is_silent = |copy: &(_, usize)| self.nodes[copy.1].contact != Contact::Answers;
-            let has_majority = keeps_majority(&copies, is_lost);
-            let responses = keeps_majority(&copies, |copy| is_lost(copy) || is_silent(copy));
-            self.shards.push(Copies {
+            let is_lost = |entry: &(_, usize)| self.is_lost(entry.1);
+            let is_unresponsive =
+                |entry: &(_, usize)| self.nodes[entry.1].liveness != Liveness::Alive;
+            let has_majority = keeps_majority(&replicas, is_lost);
+            let is_available =
+                keeps_majority(&replicas, |entry| is_lost(entry) || is_unresponsive(entry));
+            self.shards.push(ShardReplicas {
                 shard: shard.shard,
                 has_majority,
-                answers: responses,
-                copies,
+                is_available,
+                replicas,
                 is_moving: false,
             });
         }
         self.shards.sort_unstable_by_key(|shard| shard.shard);
     }
 
-    fn add_moves(&mut self, under_way: &[Move]) {
-        for planned in under_way {
+    fn add_moves(&mut self, active_moves: &[Move]) {
+        for planned in active_moves {
             let to = self.index(planned.to);
             let shard = self
                 .shards
@@ -164,21 +166,21 @@ impl Survey {
             let Ok(shard) = shard else { continue };
             let shard = &mut self.shards[shard];
             shard.is_moving = true;
-            let counts = usize::from(shard.answers);
+            let weight = usize::from(shard.is_available);
             if let Some(to) = to {
                 self.nodes[to].load += 1;
-                self.nodes[to].incoming += counts;
+                self.nodes[to].incoming += weight;
             }
-            let mut copies = shard.copies.iter();
-            if let Some((_, from)) = copies.find(|copy| Some(copy.0) == planned.from) {
+            let mut replicas = shard.replicas.iter();
+            if let Some((_, from)) = replicas.find(|entry| Some(entry.0) == planned.from) {
                 self.nodes[*from].load -= 1;
-                self.nodes[*from].outgoing += counts;
+                self.nodes[*from].outgoing += weight;
             }
         }
     }
 
     pub(super) fn is_lost(&self, node: usize) -> bool {
-        self.nodes[node].standing == Standing::Lost
+        self.nodes[node].state == AdminState::Lost
     }
 
     pub(super) fn index(&self, node: NodeId) -> Option<usize> {
@@ -187,111 +189,115 @@ impl Survey {
     }
 
     /// The nodes of a shard's copies, without the copy that moves.
-    pub(super) fn staying(&self, shard: usize, moves: Option<usize>) -> Vec<usize> {
-        let copies = self.shards[shard].copies.iter().enumerate();
-        let staying = copies.filter(|(copy, _)| Some(*copy) != moves);
-        staying.map(|(_, (_, node))| *node).collect()
+    pub(super) fn remaining_nodes(&self, shard: usize, moving: Option<usize>) -> Vec<usize> {
+        let replicas = self.shards[shard].replicas.iter().enumerate();
+        let remaining = replicas.filter(|(entry, _)| Some(*entry) != moving);
+        remaining.map(|(_, (_, node))| *node).collect()
     }
 
     /// How crowded a zone is by these nodes. Each node in the same outer zone counts more than all in the zone itself.
-    pub(super) fn in_zone(&self, nodes: &[usize], zone: usize) -> usize {
+    pub(super) fn zone_crowding(&self, nodes: &[usize], zone: usize) -> usize {
         let outer = |zone: usize| self.zones[zone].outer;
-        let here = nodes.iter().map(|node| self.nodes[*node].zone);
-        let here = here.filter(|other| outer(*other) == outer(zone));
-        here.map(|other| IN_OUTER_ZONE + usize::from(other == zone))
+        let zones = nodes.iter().map(|node| self.nodes[*node].zone);
+        let zones = zones.filter(|other| outer(*other) == outer(zone));
+        zones
+            .map(|other| OUTER_ZONE_WEIGHT + usize::from(other == zone))
             .sum()
     }
 
     /// How crowded the emptiest zone is that has another node which takes copies. `None` if no zone has one.
-    pub(super) fn fewest_in_zone(&self, staying: &[usize]) -> Option<usize> {
+    pub(super) fn min_zone_crowding(&self, remaining: &[usize]) -> Option<usize> {
         let has_another = |zone: usize| {
-            let here = staying.iter().map(|node| &self.nodes[*node]);
-            let takers = here.filter(|node| node.takes && node.zone == zone).count();
-            self.zones[zone].takers > takers
+            let local = remaining.iter().map(|node| &self.nodes[*node]);
+            let targets = local
+                .filter(|node| node.accepts_replicas && node.zone == zone)
+                .count();
+            self.zones[zone].target_count > targets
         };
-        let mut fewest = None;
-        for &zone in &self.taking_zones {
-            let here = self.in_zone(staying, zone);
+        let mut min_crowding = None;
+        for &zone in &self.target_zones {
+            let local = self.zone_crowding(remaining, zone);
             // The copies are in few zones, so the search soon ends here.
-            if here == 0 {
+            if local == 0 {
                 return Some(0);
             }
-            if has_another(zone) && fewest.is_none_or(|fewest| here < fewest) {
-                fewest = Some(here);
+            if has_another(zone) && min_crowding.is_none_or(|min_crowding| local < min_crowding) {
+                min_crowding = Some(local);
             }
         }
-        fewest
+        min_crowding
     }
 
     pub(super) fn ring(&self) -> &Ring {
         self.ring.get_or_init(|| {
-            let takers = self.nodes.iter().filter(|node| node.takes);
-            Ring::new(&takers.map(|node| node.id).collect::<Vec<_>>())
+            let targets = self.nodes.iter().filter(|node| node.accepts_replicas);
+            Ring::new(&targets.map(|node| node.id).collect::<Vec<_>>())
         })
     }
 
     /// Lets moves to a node start, if it can take one more.
-    pub(super) fn open(&mut self, at: usize) {
-        let node = &self.nodes[at];
-        if node.takes && node.incoming < self.moves_per_node {
-            let entry = (node.load, at);
-            self.change_open(node.zone, |open| open.insert(entry));
+    pub(super) fn open(&mut self, index: usize) {
+        let node = &self.nodes[index];
+        if node.accepts_replicas && node.incoming < self.moves_per_node {
+            let entry = (node.load, index);
+            self.update_open(node.zone, |open| open.insert(entry));
         }
     }
 
     /// Must be called before the load of a node changes.
-    pub(super) fn close(&mut self, at: usize) {
-        let node = &self.nodes[at];
-        let entry = (node.load, at);
-        self.change_open(node.zone, |open| open.remove(&entry));
+    pub(super) fn close(&mut self, index: usize) {
+        let node = &self.nodes[index];
+        let entry = (node.load, index);
+        self.update_open(node.zone, |open| open.remove(&entry));
     }
 
-    fn change_open(
+    fn update_open(
         &mut self,
-        at: usize,
+        index: usize,
         change: impl FnOnce(&mut BTreeSet<(usize, usize)>) -> bool,
     ) {
-        let open = &mut self.zones[at].open;
-        if let Some((least, _)) = open.first() {
-            self.open_zones.remove(&(*least, at));
+        let open = &mut self.zones[index].open;
+        if let Some((min_load, _)) = open.first() {
+            self.open_zones.remove(&(*min_load, index));
         }
         change(open);
-        if let Some((least, _)) = open.first() {
-            self.open_zones.insert((*least, at));
+        if let Some((min_load, _)) = open.first() {
+            self.open_zones.insert((*min_load, index));
         }
     }
 
     /// Whether a move under way can end.
-    pub(super) fn can_end(&self, planned: &Move) -> bool {
-        let stays = |to: &NodeLoad| {
-            to.contact != Contact::Away
-                && matches!(to.standing, Standing::Serving | Standing::Drained)
+    pub(super) fn can_finish(&self, planned: &Move) -> bool {
+        let is_viable = |to: &NodeLoad| {
+            to.liveness != Liveness::Down
+                && matches!(to.state, AdminState::Serving | AdminState::Drained)
         };
         let to = self.index(planned.to);
         let shard = self
             .shards
             .binary_search_by_key(&planned.shard, |s| s.shard);
-        to.is_some_and(|to| stays(&self.nodes[to]))
+        to.is_some_and(|to| is_viable(&self.nodes[to]))
             && shard.is_ok_and(|shard| self.shards[shard].has_majority)
     }
 
     /// The replicas of a node that cannot move away.
-    pub(super) fn stuck(&self, node: NodeId) -> Stuck {
-        let mut stuck = Stuck::default();
+    pub(super) fn stuck_replicas(&self, node: NodeId) -> StuckReplicas {
+        let mut stuck = StuckReplicas::default();
         let node = self.index(node);
-        for (shard, copies) in self.shards.iter().enumerate() {
-            let mut nodes = copies.copies.iter().map(|copy| Some(copy.1));
-            let Some(copy) = nodes.position(|holder| holder == node) else {
+        for (shard, shard_replicas) in self.shards.iter().enumerate() {
+            let mut nodes = shard_replicas.replicas.iter().map(|entry| Some(entry.1));
+            let Some(entry) = nodes.position(|holder| holder == node) else {
                 continue;
             };
-            if !copies.has_majority {
+            if !shard_replicas.has_majority {
                 stuck.without_majority += 1;
             } else if self
-                .fewest_in_zone(&self.staying(shard, Some(copy)))
+                .min_zone_crowding(&self.remaining_nodes(shard, Some(entry)))
                 .is_none()
             {
                 stuck.without_target += 1;
-                stuck.copies = stuck.copies.max(copies.copies.len());
+                stuck.max_replica_count =
+                    stuck.max_replica_count.max(shard_replicas.replicas.len());
             }
         }
         stuck

@@ -18,14 +18,14 @@ mod moves;
 #[cfg(test)]
 mod tests;
 
-pub use bootstrap::place;
+pub use bootstrap::initial_placement;
 pub use leaders::next_leaders;
-use load_model::Survey;
+use load_model::LoadModel;
 use roost_base::types::{NodeId, ReplicaId, ShardId};
 
 /// What a node may be used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum AdminState {
     /// Everything.
     Serving,
     /// It keeps its replicas, but leads no shard and gets no new replica.
@@ -38,13 +38,13 @@ pub enum Standing {
 
 /// Whether a node answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Contact {
+pub enum Liveness {
     /// It answers. Only a shard with a majority of such nodes can change its copies.
-    Answers,
+    Alive,
     /// It is silent, and may be restarting.
-    Silent,
+    Suspect,
     /// It has been silent for longer than a restart takes. Moves to it are given up.
-    Away,
+    Down,
 }
 
 /// A node as the planner sees it.
@@ -56,13 +56,13 @@ pub struct Node {
     /// is a zone of its own.
     pub zone: String,
     /// What it may be used for.
-    pub standing: Standing,
+    pub state: AdminState,
     /// Whether it may get new copies now: it is reachable, and its disk has room.
-    pub takes: bool,
+    pub accepts_replicas: bool,
     /// Whether it is fit to lead shards.
-    pub leads: bool,
+    pub can_lead: bool,
     /// Whether it answers.
-    pub contact: Contact,
+    pub liveness: Liveness,
 }
 
 impl Node {
@@ -72,10 +72,10 @@ impl Node {
         Self {
             id,
             zone,
-            standing: Standing::Serving,
-            takes: true,
-            leads: true,
-            contact: Contact::Answers,
+            state: AdminState::Serving,
+            accepts_replicas: true,
+            can_lead: true,
+            liveness: Liveness::Alive,
         }
     }
 }
@@ -87,7 +87,7 @@ pub struct Shard {
     pub shard: ShardId,
     /// Its replicas and their nodes, the preferred leader first. A replica that a move under way creates is not among
     /// them.
-    pub copies: Vec<(ReplicaId, NodeId)>,
+    pub replicas: Vec<(ReplicaId, NodeId)>,
 }
 
 /// A shard gets a new replica, which replaces an old one.
@@ -103,15 +103,15 @@ pub struct Move {
 
 /// All that a decision depends on.
 #[derive(Clone, Copy, Debug)]
-pub struct Situation<'a> {
+pub struct PlannerInput<'a> {
     /// The nodes of the cluster. A copy on any other node is ignored.
     pub nodes: &'a [Node],
     /// All shards.
     pub shards: &'a [Shard],
     /// The moves that have started and not ended.
-    pub under_way: &'a [Move],
+    pub active_moves: &'a [Move],
     /// The wanted number of copies of each shard: the replication factor.
-    pub copies: usize,
+    pub replication_factor: usize,
     /// The most moves that lead to a node at a time, and the most that lead away from it. Moves away from a lost node
     /// are not limited, because they cost it nothing. Moves of shards without a majority that answers do not count: they copy
     /// nothing, and would hold up others.
@@ -124,7 +124,7 @@ pub enum Reason {
     /// Its node is lost.
     Lost,
     /// The shard has too few copies.
-    Copies,
+    UnderReplicated,
     /// Its node leaves.
     Leaving,
     /// Its zone has more copies of the shard than necessary.
@@ -136,83 +136,83 @@ pub enum Reason {
 /// The moves that may start now. A shard has at most one move at a time. Moves for balance start only when no shard
 /// needs a more urgent one, and each call starts at most one from each node.
 #[must_use]
-pub fn next_moves(situation: &Situation<'_>) -> Vec<(Move, Reason)> {
-    let mut survey = Survey::new(situation);
-    let needs = survey.needs();
+pub fn next_moves(input: &PlannerInput<'_>) -> Vec<(Move, Reason)> {
+    let mut model = LoadModel::new(input);
+    let needs = model.required_moves();
     if needs.is_empty() {
-        return survey.even_out();
+        return model.rebalance();
     }
-    let started = needs.into_iter().filter_map(|need| survey.start(need));
+    let started = needs.into_iter().filter_map(|need| model.start(need));
     started.collect()
 }
 
 /// The moves under way that cannot end: the target is lost, away or unknown, or leaves, or the shard has lost its majority.
 /// They must be withdrawn. Otherwise they would prevent other moves of the shard and of the nodes for ever.
 #[must_use]
-pub fn next_withdrawals(situation: &Situation<'_>) -> Vec<Move> {
-    let survey = Survey::new(situation);
-    let under_way = situation.under_way.iter().copied();
-    under_way
-        .filter(|planned| !survey.can_end(planned))
+pub fn next_cancellations(input: &PlannerInput<'_>) -> Vec<Move> {
+    let model = LoadModel::new(input);
+    let active_moves = input.active_moves.iter().copied();
+    active_moves
+        .filter(|planned| !model.can_finish(planned))
         .collect()
 }
 
 /// Why a node cannot leave now, in words for the operator. `None` if all its replicas have somewhere to go. The node
 /// need not be [`Standing::Leaving`] yet.
 #[must_use]
-pub fn obstacle(situation: &Situation<'_>, leaving: NodeId) -> Option<String> {
-    let mut nodes = situation.nodes.to_vec();
+pub fn removal_blocker(input: &PlannerInput<'_>, leaving: NodeId) -> Option<String> {
+    let mut nodes = input.nodes.to_vec();
     let node = nodes.iter_mut().find(|node| node.id == leaving)?;
-    if node.standing != Standing::Lost {
-        node.standing = Standing::Leaving;
+    if node.state != AdminState::Lost {
+        node.state = AdminState::Leaving;
     }
     let nodes = nodes.as_slice();
-    let survey = Survey::new(&Situation {
-        nodes,
-        ..*situation
-    });
-    let stuck = survey.stuck(leaving);
+    let model = LoadModel::new(&PlannerInput { nodes, ..*input });
+    let stuck = model.stuck_replicas(leaving);
     if stuck.without_majority > 0 {
         return Some(format!(
             "{} of its replicas cannot move, because most copies of their shards are lost; see `roost shard recover --help`",
             stuck.without_majority
         ));
     }
-    let takers = nodes.iter().filter(|node| node.may_take()).count();
-    let why = || {
+    let targets = nodes
+        .iter()
+        .filter(|node| node.is_eligible_target())
+        .count();
+    let reason = || {
         format!(
             "{} of its replicas have nowhere to go: their shards have up to {} copies, each on another node. Other nodes that \
-             take copies now: {takers}. Add a node, or check whether the others are reachable and have free disk space",
-            stuck.without_target, stuck.copies
+             take copies now: {targets}. Add a node, or check whether the others are reachable and have free disk space",
+            stuck.without_target, stuck.max_replica_count
         )
     };
-    (stuck.without_target > 0).then(why)
+    (stuck.without_target > 0).then(reason)
 }
 
 impl Shard {
     /// Ends a move: the new replica takes the place of the old one, or is the last.
-    fn finish(&mut self, ended: &Move, replica: ReplicaId) {
-        let mut copies = self.copies.iter_mut();
-        match copies.find(|copy| Some(copy.0) == ended.from) {
-            Some(old) => *old = (replica, ended.to),
-            None => self.copies.push((replica, ended.to)),
+    fn finish_move(&mut self, finished: &Move, replica: ReplicaId) {
+        let mut replicas = self.replicas.iter_mut();
+        match replicas.find(|entry| Some(entry.0) == finished.from) {
+            Some(old) => *old = (replica, finished.to),
+            None => self.replicas.push((replica, finished.to)),
         }
     }
 
     /// Puts a replica first, and keeps the order of the others.
-    fn prefer(&mut self, replica: ReplicaId) {
-        if let Some(at) = self.copies.iter().position(|copy| copy.0 == replica) {
-            self.copies[..=at].rotate_right(1);
+    fn prefer_leader(&mut self, replica: ReplicaId) {
+        if let Some(index) = self.replicas.iter().position(|entry| entry.0 == replica) {
+            self.replicas[..=index].rotate_right(1);
         }
     }
 }
 
 impl Node {
-    fn may_take(&self) -> bool {
-        self.standing == Standing::Serving && self.takes
+    fn is_eligible_target(&self) -> bool {
+        self.state == AdminState::Serving && self.accepts_replicas
     }
 
-    fn may_lead(&self) -> bool {
-        self.standing == Standing::Serving && self.leads
+    fn is_eligible_leader(&self) -> bool {
+        self.state == AdminState::Serving && self.can_lead
     }
 }

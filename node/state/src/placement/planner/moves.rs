@@ -4,160 +4,174 @@ use std::cmp::Reverse;
 
 use roost_base::types::ReplicaId;
 
-use super::load_model::{Copies, NodeLoad, Survey};
-use super::{Move, Reason, Standing};
+use super::load_model::{LoadModel, NodeLoad, ShardReplicas};
+use super::{AdminState, Move, Reason};
 
 /// A move that a shard needs. The order is that of urgency.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Need {
+pub(super) struct RequiredMove {
     reason: Reason,
     /// Copies that are not lost. A shard with fewer comes first.
-    alive: usize,
+    live_replicas: usize,
     shard: usize,
     /// Which of the shard's copies is replaced.
-    copy: Option<usize>,
+    replica_index: Option<usize>,
 }
 
-impl Survey {
+impl LoadModel {
     /// What shards need, the most urgent first. A need stays until its move has ended.
-    pub(super) fn needs(&self) -> Vec<Need> {
-        let needs = (0..self.shards.len()).filter_map(|shard| self.need(shard));
-        let mut needs: Vec<Need> = needs.collect();
-        needs.sort_unstable();
-        needs
+    pub(super) fn required_moves(&self) -> Vec<RequiredMove> {
+        let required = (0..self.shards.len()).filter_map(|shard| self.required_move(shard));
+        let mut required: Vec<RequiredMove> = required.collect();
+        required.sort_unstable();
+        required
     }
 
     /// The most urgent need of a shard, if any node can meet it.
-    fn need(&self, shard: usize) -> Option<Need> {
-        let Copies {
-            copies,
+    fn required_move(&self, shard: usize) -> Option<RequiredMove> {
+        let ShardReplicas {
+            replicas,
             has_majority,
             ..
         } = &self.shards[shard];
         if !has_majority {
             return None;
         }
-        let on = |state| {
-            let mut copies = copies.iter();
-            copies.position(|copy| self.nodes[copy.1].standing == state)
+        let find_by_state = |state| {
+            let mut replicas = replicas.iter();
+            replicas.position(|replica| self.nodes[replica.1].state == state)
         };
-        let need = |reason, copy| Need {
+        let required = |reason, replica| RequiredMove {
             reason,
-            alive: copies.iter().filter(|copy| !self.is_lost(copy.1)).count(),
+            live_replicas: replicas
+                .iter()
+                .filter(|replica| !self.is_lost(replica.1))
+                .count(),
             shard,
-            copy,
+            replica_index: replica,
         };
-        let need = if let Some(copy) = on(Standing::Lost) {
-            need(Reason::Lost, Some(copy))
-        } else if copies.len() < self.copies_wanted && self.has_spare_node(copies) {
-            need(Reason::Copies, None)
-        } else if let Some(copy) = on(Standing::Leaving) {
-            need(Reason::Leaving, Some(copy))
+        let required = if let Some(replica) = find_by_state(AdminState::Lost) {
+            required(Reason::Lost, Some(replica))
+        } else if replicas.len() < self.replication_factor && self.has_spare_node(replicas) {
+            required(Reason::UnderReplicated, None)
+        } else if let Some(replica) = find_by_state(AdminState::Leaving) {
+            required(Reason::Leaving, Some(replica))
         } else {
-            need(Reason::Zones, Some(self.crowded(shard)?))
+            required(Reason::Zones, Some(self.crowded_replica(shard)?))
         };
-        self.fewest_in_zone(&self.staying(shard, need.copy))?;
-        Some(need)
+        self.min_zone_crowding(&self.remaining_nodes(shard, required.replica_index))?;
+        Some(required)
     }
 
     /// Whether a shard can get one more copy, and there are still nodes for the copies that must leave theirs.
     /// Otherwise a cluster with few nodes could never replace one.
-    fn has_spare_node(&self, copies: &[(ReplicaId, usize)]) -> bool {
-        let count = |such: fn(&NodeLoad) -> bool| {
-            let nodes = copies.iter().map(|copy| &self.nodes[copy.1]);
-            nodes.filter(|node| such(node)).count()
+    fn has_spare_node(&self, replicas: &[(ReplicaId, usize)]) -> bool {
+        let count = |predicate: fn(&NodeLoad) -> bool| {
+            let nodes = replicas.iter().map(|replica| &self.nodes[replica.1]);
+            nodes.filter(|node| predicate(node)).count()
         };
-        let takers: usize = self.zones.iter().map(|zone| zone.takers).sum();
-        takers > count(|node| node.takes) + count(|node| node.standing == Standing::Leaving)
+        let targets: usize = self.zones.iter().map(|zone| zone.target_count).sum();
+        targets
+            > count(|node| node.accepts_replicas) + count(|node| node.state == AdminState::Leaving)
     }
 
     /// The copy of a shard that should move to another zone.
-    fn crowded(&self, shard: usize) -> Option<usize> {
-        let copies = &self.shards[shard].copies;
-        (0..copies.len()).find(|&copy| {
-            let node = &self.nodes[copies[copy].1];
-            let staying = self.staying(shard, Some(copy));
-            let here = self.in_zone(&staying, node.zone);
-            let fewest = || self.fewest_in_zone(&staying);
-            here > 0
-                && node.standing == Standing::Serving
-                && fewest().is_some_and(|fewest| fewest < here)
+    fn crowded_replica(&self, shard: usize) -> Option<usize> {
+        let replicas = &self.shards[shard].replicas;
+        (0..replicas.len()).find(|&replica| {
+            let node = &self.nodes[replicas[replica].1];
+            let remaining = self.remaining_nodes(shard, Some(replica));
+            let crowding = self.zone_crowding(&remaining, node.zone);
+            let min_crowding = || self.min_zone_crowding(&remaining);
+            crowding > 0
+                && node.state == AdminState::Serving
+                && min_crowding().is_some_and(|min_crowding| min_crowding < crowding)
         })
     }
 
     /// Starts the move that a shard needs, unless other moves of the shard or of the nodes must end first.
-    pub(super) fn start(&mut self, need: Need) -> Option<(Move, Reason)> {
-        let from = need.copy.map(|copy| self.shards[need.shard].copies[copy].1);
-        if need.reason != Reason::Lost && from.is_some_and(|from| !self.may_give(from)) {
+    pub(super) fn start(&mut self, required: RequiredMove) -> Option<(Move, Reason)> {
+        let from = required
+            .replica_index
+            .map(|replica| self.shards[required.shard].replicas[replica].1);
+        if required.reason != Reason::Lost
+            && from.is_some_and(|from| !self.has_outgoing_capacity(from))
+        {
             return None;
         }
-        let to = self.target(need.shard, need.copy, usize::MAX)?;
-        Some(self.record(need.reason, need.shard, need.copy, to))
+        let to = self.choose_target(required.shard, required.replica_index, usize::MAX)?;
+        Some(self.record_move(required.reason, required.shard, required.replica_index, to))
     }
 
     /// Starts moves from the most loaded nodes to the least loaded ones, one from each node.
-    pub(super) fn even_out(&mut self) -> Vec<(Move, Reason)> {
-        let mut held = vec![Vec::new(); self.nodes.len()];
-        for (shard, copies) in self.shards.iter().enumerate() {
-            for (copy, (_, node)) in copies.copies.iter().enumerate() {
-                held[*node].push((shard, copy));
+    pub(super) fn rebalance(&mut self) -> Vec<(Move, Reason)> {
+        let mut hosted = vec![Vec::new(); self.nodes.len()];
+        for (shard, replicas) in self.shards.iter().enumerate() {
+            for (replica, (_, node)) in replicas.replicas.iter().enumerate() {
+                hosted[*node].push((shard, replica));
             }
         }
         // A preferred leader moves last, because it would have to hand over the leadership.
-        for held in &mut held {
-            held.sort_by_key(|(_, copy)| *copy == 0);
+        for hosted in &mut hosted {
+            hosted.sort_by_key(|(_, replica)| *replica == 0);
         }
         let mut sources: Vec<usize> = (0..self.nodes.len()).collect();
-        sources.retain(|&node| self.nodes[node].standing == Standing::Serving);
+        sources.retain(|&node| self.nodes[node].state == AdminState::Serving);
         sources.sort_by_key(|&node| Reverse(self.nodes[node].load));
-        let relieved = sources.into_iter().filter_map(|source| {
-            let (least, _) = self.open_zones.first()?;
-            let can_give = self.nodes[source].load >= least + 2 && self.may_give(source);
-            let mut held = held[source].iter().filter(|_| can_give);
-            held.find_map(|&(shard, copy)| self.relieve(source, shard, copy))
+        let moves = sources.into_iter().filter_map(|source| {
+            let (min_load, _) = self.open_zones.first()?;
+            let can_offload =
+                self.nodes[source].load >= min_load + 2 && self.has_outgoing_capacity(source);
+            let mut hosted = hosted[source].iter().filter(|_| can_offload);
+            hosted.find_map(|&(shard, replica)| self.try_offload(source, shard, replica))
         });
-        relieved.collect()
+        moves.collect()
     }
 
     /// Moves a copy to a node with at least two replicas fewer, if there is one and the zones stay as even as they are.
-    fn relieve(&mut self, source: usize, shard: usize, copy: usize) -> Option<(Move, Reason)> {
+    fn try_offload(
+        &mut self,
+        source: usize,
+        shard: usize,
+        replica: usize,
+    ) -> Option<(Move, Reason)> {
         let load_max = self.nodes[source].load.checked_sub(2)?;
-        let to = self.target(shard, Some(copy), load_max)?;
+        let to = self.choose_target(shard, Some(replica), load_max)?;
         // The source may be in a zone where no node takes copies now. Then every other zone may have more copies.
-        let staying = self.staying(shard, Some(copy));
-        let in_zone_of = |node: usize| self.in_zone(&staying, self.nodes[node].zone);
-        let is_even = in_zone_of(to) <= in_zone_of(source);
-        is_even.then(|| self.record(Reason::Balance, shard, Some(copy), to))
+        let remaining = self.remaining_nodes(shard, Some(replica));
+        let crowding_of = |node: usize| self.zone_crowding(&remaining, self.nodes[node].zone);
+        let is_even = crowding_of(to) <= crowding_of(source);
+        is_even.then(|| self.record_move(Reason::Balance, shard, Some(replica), to))
     }
 
-    fn may_give(&self, node: usize) -> bool {
+    fn has_outgoing_capacity(&self, node: usize) -> bool {
         self.nodes[node].outgoing < self.moves_per_node
     }
 
     /// The node that should get a copy of a shard: one of the least loaded in the zones with the fewest copies. `None`
     /// if the shard cannot move now, or no such node has at most `load_max` replicas.
-    fn target(&self, shard: usize, moves: Option<usize>, load_max: usize) -> Option<usize> {
-        let staying = self.staying(shard, moves);
-        let Copies {
+    fn choose_target(&self, shard: usize, moving: Option<usize>, load_max: usize) -> Option<usize> {
+        let remaining = self.remaining_nodes(shard, moving);
+        let ShardReplicas {
             shard,
-            copies,
+            replicas,
             is_moving,
-            answers: responses,
+            is_available,
             ..
         } = &self.shards[shard];
-        if *is_moving || !responses {
+        if *is_moving || !is_available {
             return None;
         }
-        let fewest = self.fewest_in_zone(&staying)?;
-        let is_new = |node: usize| copies.iter().all(|copy| copy.1 != node);
+        let min_crowding = self.min_zone_crowding(&remaining)?;
+        let is_new = |node: usize| replicas.iter().all(|replica| replica.1 != node);
         let mut best: Vec<(usize, usize)> = Vec::new();
-        for &(least, zone) in &self.open_zones {
+        for &(min_load, zone) in &self.open_zones {
             // Ends when no later zone has a better node, or when there are two equals: then the ring decides.
-            let known = |at: usize| best.get(at).map_or(usize::MAX, |(load, _)| *load);
-            if least > known(0).min(load_max) || least == known(1) {
+            let best_load = |index: usize| best.get(index).map_or(usize::MAX, |(load, _)| *load);
+            if min_load > best_load(0).min(load_max) || min_load == best_load(1) {
                 break;
             }
-            if self.in_zone(&staying, zone) == fewest {
+            if self.zone_crowding(&remaining, zone) == min_crowding {
                 let open = self.zones[zone].open.iter().copied();
                 best.extend(open.filter(|(_, node)| is_new(*node)).take(2));
                 best.sort_unstable();
@@ -174,21 +188,21 @@ impl Survey {
         preference.find(|&node| {
             let zone = self.nodes[node].zone;
             self.zones[zone].open.contains(&(load, node))
-                && self.in_zone(&staying, zone) == fewest
+                && self.zone_crowding(&remaining, zone) == min_crowding
                 && is_new(node)
         })
     }
 
     /// Counts a new move among those under way.
-    fn record(
+    fn record_move(
         &mut self,
         reason: Reason,
         shard: usize,
-        copy: Option<usize>,
+        replica_index: Option<usize>,
         to: usize,
     ) -> (Move, Reason) {
         self.shards[shard].is_moving = true;
-        let from = copy.map(|copy| self.shards[shard].copies[copy]);
+        let from = replica_index.map(|replica_index| self.shards[shard].replicas[replica_index]);
         if let Some((_, from)) = from {
             self.close(from);
             self.nodes[from].load -= 1;

@@ -3,14 +3,14 @@
 //! A node has checked the token's signature. The shard decides whether the token is still valid, and remembers it for as long as it can
 //! be. So a token adds one device, whichever nodes it is shown to.
 
-use roost_base::types::APP_USER;
+use roost_base::types::APP_USER_PREFIX;
 use roost_proto::accounts::Profile;
 use roost_proto::storage::{AddAppUser, AddDevice, Outcome, TokenDevice, UsedToken, User, outcome};
 use roost_proto::v1::{Code, Error as Rejection};
 
 use super::{devices, lifecycle, settings};
-use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::{done, rejected, rejected_for, rejection, retry_later};
+use crate::shard::engine::apply_context::ApplyContext;
+use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection, retry_later};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
@@ -19,32 +19,32 @@ use crate::storage::keys::Key;
 pub const TOKEN_LIFE_MAX_MS: u64 = 10 * 60 * 1000;
 
 /// How far the clock of the app's backend may be ahead.
-const BACKEND_AHEAD_MS: u64 = 60 * 1000;
+const BACKEND_CLOCK_SKEW_MS: u64 = 60 * 1000;
 
 /// Tokens with which one user logs in within their life. A further one gets `TOO_MANY_REQUESTS`.
 const USED_TOKENS_MAX: usize = 32;
 
 /// Creates the account if there is none, adds the device if there is one, and sets the user's name.
-pub(crate) fn add(step: &mut Step<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
-    if !add.user.starts_with(APP_USER) {
+pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, add: &AddAppUser) -> Result<Outcome, Error> {
+    if !add.user.starts_with(APP_USER_PREFIX) {
         return Ok(rejected(Code::Invalid, "this is no user of the app"));
     }
-    let user = match lifecycle::open(step, &add.user)? {
+    let user = match lifecycle::get_or_create(ctx, &add.user)? {
         Ok(user) => user,
-        Err(rejected) => return Ok(rejected),
+        Err(rejection) => return Ok(rejection),
     };
     let outcome = match &add.device {
-        Some(device) => match log_in(step, &add.user, user, device)? {
+        Some(device) => match log_in(ctx, &add.user, user, device)? {
             Ok(added) => added,
             Err(unchanged) => return Ok(unchanged),
         },
-        None => devices::store(step, &add.user, user).map(|()| done(false))?,
+        None => devices::store(ctx, &add.user, user).map(|()| done(false))?,
     };
     if !add.name.is_empty() {
-        let key = Key::Profile(step.home(), &add.user);
-        let mut profile: Profile = step.txn.row(&key)?.unwrap_or_default();
+        let key = Key::Profile(ctx.home(), &add.user);
+        let mut profile: Profile = ctx.txn.row(&key)?.unwrap_or_default();
         profile.name.clone_from(&add.name);
-        step.txn.put_row(&key, &profile);
+        ctx.txn.put_row(&key, &profile);
     }
     Ok(outcome)
 }
@@ -54,58 +54,71 @@ pub(crate) fn add(step: &mut Step<'_, '_>, add: &AddAppUser) -> Result<Outcome, 
 /// # Errors
 /// `UNAUTHENTICATED` if the token has expired, or lives too long.
 pub fn check_expiry(expires_ms: u64, now_ms: u64) -> Result<(), Rejection> {
-    let why = match expires_ms.saturating_sub(now_ms) {
+    let reason = match expires_ms.saturating_sub(now_ms) {
         0 => "the token has expired",
-        left_ms if left_ms <= TOKEN_LIFE_MAX_MS + BACKEND_AHEAD_MS => return Ok(()),
+        remaining_ms if remaining_ms <= TOKEN_LIFE_MAX_MS + BACKEND_CLOCK_SKEW_MS => return Ok(()),
         _ => "the token lives for more than 10 minutes, so it needs the claim `iat`",
     };
-    Err(rejection(Code::Unauthenticated, why))
+    Err(rejection(Code::Unauthenticated, reason))
 }
 
 /// Adds the device of a token. The inner error is the answer to a token that changes nothing.
 fn log_in(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: User,
-    new: &TokenDevice,
+    token_device: &TokenDevice,
 ) -> Result<Result<Outcome, Outcome>, Error> {
     if user.suspended {
         return Ok(Err(rejected(Code::Suspended, "the account is suspended")));
     }
-    if let Err(rejection) = check_expiry(new.expires_ms, step.clients_now()) {
-        return Ok(Err(rejected_for(rejection)));
+    if let Err(rejection) = check_expiry(token_device.expires_ms, ctx.client_now()) {
+        return Ok(Err(rejected_with(rejection)));
     }
-    let now_ms = step.now();
-    let mut used = settings::row(step, name)?.used_tokens;
-    used.retain(|it| now_ms.saturating_sub(it.used_ms) <= TOKEN_LIFE_MAX_MS + BACKEND_AHEAD_MS);
-    let known = user.devices.iter().find(|it| it.key_hash == new.key_hash);
-    let known = known.map(|device| devices::added(&user, device));
-    if let Some(before) = used.iter().find(|it| it.token_hash == new.token_hash) {
-        let why = "the token has added another device already; each login needs a new token";
-        let same = known.filter(|_| before.key_hash == new.key_hash);
-        return Ok(Err(same.unwrap_or_else(|| rejected(Code::Forbidden, why))));
+    let now_ms = ctx.now();
+    let mut used = settings::load(ctx, name)?.used_tokens;
+    used.retain(|it| {
+        now_ms.saturating_sub(it.used_ms) <= TOKEN_LIFE_MAX_MS + BACKEND_CLOCK_SKEW_MS
+    });
+    let existing = user
+        .devices
+        .iter()
+        .find(|it| it.key_hash == token_device.key_hash);
+    let existing = existing.map(|device| devices::device_outcome(&user, device));
+    if let Some(previous) = used
+        .iter()
+        .find(|it| it.token_hash == token_device.token_hash)
+    {
+        let reason = "the token has added another device already; each login needs a new token";
+        let duplicate = existing.filter(|_| previous.key_hash == token_device.key_hash);
+        return Ok(Err(
+            duplicate.unwrap_or_else(|| rejected(Code::Forbidden, reason))
+        ));
     }
     if used.len() >= USED_TOKENS_MAX {
-        let why = "this user has logged in too often in the last minutes";
-        return Ok(Err(rejected_for(retry_later(Code::TooManyRequests, why))));
+        let reason = "this user has logged in too often in the last minutes";
+        return Ok(Err(rejected_with(retry_later(
+            Code::TooManyRequests,
+            reason,
+        ))));
     }
     let add = AddDevice {
         user: name.to_owned(),
-        name: new.name.clone(),
-        key_hash: new.key_hash.clone(),
+        name: token_device.name.clone(),
+        key_hash: token_device.key_hash.clone(),
         ..AddDevice::default()
     };
-    let outcome = known.map_or_else(|| devices::admit(step, user, &add, true), Ok)?;
+    let outcome = existing.map_or_else(|| devices::add_to_account(ctx, user, &add, true), Ok)?;
     if let Some(outcome::Outcome::Rejected(_)) = outcome.outcome {
         return Ok(Err(outcome));
     }
     used.push(UsedToken {
-        token_hash: new.token_hash.clone(),
+        token_hash: token_device.token_hash.clone(),
         key_hash: add.key_hash,
         used_ms: now_ms,
     });
-    let mut row = settings::row(step, name)?;
+    let mut row = settings::load(ctx, name)?;
     row.used_tokens = used;
-    settings::put(step, name, &row);
+    settings::put(ctx, name, &row);
     Ok(Ok(outcome))
 }

@@ -13,7 +13,7 @@ use roost_proto::storage::{
 use roost_proto::v1::{Code, Contact, Subscription};
 
 use super::settings;
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::queue::notices;
@@ -24,10 +24,10 @@ use crate::storage::keys::Key;
 const CONTACTS_MAX: u32 = 2000;
 
 /// Open questions of people who are not in the list. Further ones are dropped.
-const QUESTIONS_MAX: u32 = 500;
+const SUBSCRIPTION_REQUESTS_MAX: u32 = 500;
 
 /// A change of a user's entry for another person.
-struct Change<'a> {
+struct ContactChange<'a> {
     name: &'a str,
     user: User,
     peer: &'a str,
@@ -36,73 +36,76 @@ struct Change<'a> {
 }
 
 /// Adds a person to the contact list, changes the entry, or removes it.
-pub(crate) fn set(step: &mut Step<'_, '_>, set: &SetContact) -> Result<Outcome, Error> {
-    let mut change = match begin(step, &set.user, set.by_device, &set.peer)? {
+pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetContact) -> Result<Outcome, Error> {
+    let mut change = match begin_change(ctx, &set.user, set.by_device, &set.peer)? {
         Ok(change) => change,
-        Err(rejected) => return Ok(rejected),
+        Err(rejection) => return Ok(rejection),
     };
     if !set.removed {
         let contact = &mut change.after;
         contact.name.clone_from(&set.name);
         contact.groups.clone_from(&set.groups);
         contact.is_listed = true;
-        return end(step, change, &[]);
+        return commit_change(ctx, change, &[]);
     }
-    let last_words = [Subscription::Unsubscribe, Subscription::Unsubscribed];
-    let mut last_words = last_words.to_vec();
-    last_words.retain(|word| say(&mut change.after, *word));
+    let final_actions = [Subscription::Unsubscribe, Subscription::Unsubscribed];
+    let mut final_actions = final_actions.to_vec();
+    final_actions.retain(|action| apply_outbound(&mut change.after, *action));
     change.after = Contact::default();
-    end(step, change, &last_words)
+    commit_change(ctx, change, &final_actions)
 }
 
 /// Asks, allows or ends that one of two people sees when the other is online.
-pub(crate) fn subscribe(step: &mut Step<'_, '_>, subscribe: &Subscribe) -> Result<Outcome, Error> {
-    let (word, peer) = (subscribe.action(), &subscribe.peer);
-    let mut change = match begin(step, &subscribe.user, subscribe.by_device, peer)? {
+pub(crate) fn subscribe(
+    ctx: &mut ApplyContext<'_, '_>,
+    subscribe: &Subscribe,
+) -> Result<Outcome, Error> {
+    let (action, peer) = (subscribe.action(), &subscribe.peer);
+    let mut change = match begin_change(ctx, &subscribe.user, subscribe.by_device, peer)? {
         Ok(change) => change,
-        Err(rejected) => return Ok(rejected),
+        Err(rejection) => return Ok(rejection),
     };
-    if say(&mut change.after, word) {
-        end(step, change, &[word])
+    if apply_outbound(&mut change.after, action) {
+        commit_change(ctx, change, &[action])
     } else {
         Ok(done(false))
     }
 }
 
 /// Takes the word of another person. False if the account does not exist.
-pub(crate) fn hear(
-    step: &mut Step<'_, '_>,
+pub(crate) fn handle_subscription(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
-    said: &SubscriptionChange,
+    update: &SubscriptionChange,
 ) -> Result<bool, Error> {
-    let peer = &said.from;
-    if !step.owns(name) || !UserId::is_valid(peer) {
+    let peer = &update.from;
+    if !ctx.owns(name) || !UserId::is_valid(peer) {
         return Ok(false);
     }
-    let Some(user) = step.account(name)? else {
+    let Some(user) = ctx.account(name)? else {
         return Ok(false);
     };
-    if settings::has_blocked(step, name, &user, peer)? {
+    if settings::has_blocked(ctx, name, &user, peer)? {
         return Ok(true);
     }
-    let before = contact(step, name, peer)?;
+    let before = load_contact(ctx, name, peer)?;
     let mut after = before.clone();
-    let word = said.action();
-    if word == Subscription::Subscribe && before.is_subscriber {
+    let action = update.action();
+    if action == Subscription::Subscribe && before.is_subscriber {
         // The person has forgotten the answer, or has a new account. Without room the person has to ask again.
-        outbox::say(step, name, peer, &[Subscription::Subscribed])?;
+        outbox::enqueue_subscription(ctx, name, peer, &[Subscription::Subscribed])?;
         return Ok(true);
     }
-    take_word(&mut after, word);
-    let change = Change {
+    apply_inbound(&mut after, action);
+    let change = ContactChange {
         name,
         user,
         peer,
         before,
         after,
     };
-    if let Some(counts) = counted(step, &change)? {
-        store(step, change, &counts, word)?;
+    if let Some(counts) = updated_counts(ctx, &change)? {
+        store(ctx, change, &counts, action)?;
     }
     Ok(true)
 }
@@ -110,29 +113,33 @@ pub(crate) fn hear(
 /// Compares a user's entry with the entry that the other person (`theirs.user`) has for the user.
 /// The other person is told to drop each subscription or request that the user's entry lacks, and
 /// their open request is asked again. Returns false if the account does not exist.
-pub(crate) fn check(step: &mut Step<'_, '_>, name: &str, theirs: &Contact) -> Result<bool, Error> {
+pub(crate) fn reconcile(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    theirs: &Contact,
+) -> Result<bool, Error> {
     let peer = &theirs.user;
-    if !step.owns(name) || !UserId::is_valid(peer) {
+    if !ctx.owns(name) || !UserId::is_valid(peer) {
         return Ok(false);
     }
-    let Some(user) = step.account(name)? else {
+    let Some(user) = ctx.account(name)? else {
         return Ok(false);
     };
-    if settings::has_blocked(step, name, &user, peer)? {
+    if settings::has_blocked(ctx, name, &user, peer)? {
         return Ok(true);
     }
-    let own = contact(step, name, peer)?;
+    let ours = load_contact(ctx, name, peer)?;
     let mut replies = Vec::new();
-    if theirs.is_subscribed && !own.is_subscriber {
+    if theirs.is_subscribed && !ours.is_subscriber {
         replies.push(Subscription::Unsubscribed);
     }
     // If the user still asks, the check in the other direction repeats the request.
-    let is_stale = theirs.is_subscriber && !own.is_subscribed || theirs.is_pending_in;
-    if is_stale && !own.is_pending_out {
+    let is_stale = theirs.is_subscriber && !ours.is_subscribed || theirs.is_pending_in;
+    if is_stale && !ours.is_pending_out {
         replies.push(Subscription::Unsubscribe);
     }
     // Without room the entries keep differing until one of the two changes theirs.
-    outbox::say(step, name, peer, &replies)?;
+    outbox::enqueue_subscription(ctx, name, peer, &replies)?;
     if !theirs.is_pending_out {
         return Ok(true);
     }
@@ -140,39 +147,42 @@ pub(crate) fn check(step: &mut Step<'_, '_>, name: &str, theirs: &Contact) -> Re
         from: peer.clone(),
         action: Subscription::Subscribe.into(),
     };
-    hear(step, name, &request)
+    handle_subscription(ctx, name, &request)
 }
 
 /// Sets what other people see of the user.
-pub(crate) fn set_profile(step: &mut Step<'_, '_>, set: &SetProfile) -> Result<Outcome, Error> {
-    if let Err(rejected) = settings::member(step, &set.user, set.by_device)? {
-        return Ok(rejected);
+pub(crate) fn set_profile(
+    ctx: &mut ApplyContext<'_, '_>,
+    set: &SetProfile,
+) -> Result<Outcome, Error> {
+    if let Err(rejection) = settings::authorize_device(ctx, &set.user, set.by_device)? {
+        return Ok(rejection);
     }
-    let key = Key::Profile(step.home(), &set.user);
+    let key = Key::Profile(ctx.home(), &set.user);
     match &set.profile {
-        Some(profile) if *profile != Profile::default() => step.txn.put_row(&key, profile),
-        _ => step.txn.delete_row(&key),
+        Some(profile) if *profile != Profile::default() => ctx.txn.put_row(&key, profile),
+        _ => ctx.txn.delete_row(&key),
     }
     Ok(done(false))
 }
 
 /// The entry as a device may change it, or the rejection.
-fn begin<'a>(
-    step: &mut Step<'_, '_>,
+fn begin_change<'a>(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &'a str,
     by_device: u32,
     peer: &'a str,
-) -> Result<Result<Change<'a>, Outcome>, Error> {
-    let user = match settings::member(step, name, by_device)? {
+) -> Result<Result<ContactChange<'a>, Outcome>, Error> {
+    let user = match settings::authorize_device(ctx, name, by_device)? {
         Ok(user) => user,
-        Err(rejected) => return Ok(Err(rejected)),
+        Err(rejection) => return Ok(Err(rejection)),
     };
     if !UserId::is_valid(peer) || peer == name {
-        let why = "this user cannot be a contact";
-        return Ok(Err(rejected(Code::Invalid, why)));
+        let reason = "this user cannot be a contact";
+        return Ok(Err(rejected(Code::Invalid, reason)));
     }
-    let before = contact(step, name, peer)?;
-    Ok(Ok(Change {
+    let before = load_contact(ctx, name, peer)?;
+    Ok(Ok(ContactChange {
         name,
         user,
         peer,
@@ -182,41 +192,46 @@ fn begin<'a>(
 }
 
 /// Stores a change that the user has made, and tells the other person these words.
-fn end(
-    step: &mut Step<'_, '_>,
-    change: Change<'_>,
-    words: &[Subscription],
+fn commit_change(
+    ctx: &mut ApplyContext<'_, '_>,
+    change: ContactChange<'_>,
+    actions: &[Subscription],
 ) -> Result<Outcome, Error> {
-    let Some(counts) = counted(step, &change)? else {
+    let Some(counts) = updated_counts(ctx, &change)? else {
         return Ok(rejected(Code::QueueFull, "the contact list is full"));
     };
-    if !words.is_empty() && !outbox::say(step, change.name, change.peer, words)? {
-        return Ok(outbox::full());
+    if !actions.is_empty() && !outbox::enqueue_subscription(ctx, change.name, change.peer, actions)?
+    {
+        return Ok(outbox::overloaded());
     }
-    store(step, change, &counts, Subscription::Unspecified)?;
+    store(ctx, change, &counts, Subscription::Unspecified)?;
     Ok(done(false))
 }
 
-fn contact(step: &Step<'_, '_>, name: &str, peer: &str) -> Result<Contact, Error> {
-    let contact = step.txn.row(&Key::Contact(step.home(), name, peer))?;
+fn load_contact(ctx: &ApplyContext<'_, '_>, name: &str, peer: &str) -> Result<Contact, Error> {
+    let contact = ctx.txn.row(&Key::Contact(ctx.home(), name, peer))?;
     Ok(contact.unwrap_or_default())
 }
 
 /// The row that counts the user's entries, after the change. `None` if there is no room.
-fn counted(step: &Step<'_, '_>, change: &Change<'_>) -> Result<Option<AccountRow>, Error> {
-    let mut row = settings::row(step, change.name)?;
-    if let Some(count) = counter(&mut row, &change.before) {
+fn updated_counts(
+    ctx: &ApplyContext<'_, '_>,
+    change: &ContactChange<'_>,
+) -> Result<Option<AccountRow>, Error> {
+    let mut row = settings::load(ctx, change.name)?;
+    if let Some(count) = counter_for(&mut row, &change.before) {
         *count -= 1;
     }
-    if let Some(count) = counter(&mut row, &change.after) {
+    if let Some(count) = counter_for(&mut row, &change.after) {
         *count += 1;
     }
-    let has_room = row.contacts <= CONTACTS_MAX && row.subscription_requests <= QUESTIONS_MAX;
-    Ok(has_room.then_some(row))
+    let has_capacity =
+        row.contacts <= CONTACTS_MAX && row.subscription_requests <= SUBSCRIPTION_REQUESTS_MAX;
+    Ok(has_capacity.then_some(row))
 }
 
 /// Where an entry is counted. `None`: it needs no row.
-fn counter<'r>(row: &'r mut AccountRow, contact: &Contact) -> Option<&'r mut u32> {
+fn counter_for<'r>(row: &'r mut AccountRow, contact: &Contact) -> Option<&'r mut u32> {
     match (contact.is_listed, contact.is_pending_in) {
         (true, _) => Some(&mut row.contacts),
         (false, true) => Some(&mut row.subscription_requests),
@@ -226,12 +241,12 @@ fn counter<'r>(row: &'r mut AccountRow, contact: &Contact) -> Option<&'r mut u32
 
 /// Stores a changed entry, and tells the user's devices. `word` is what the other person has said.
 fn store(
-    step: &mut Step<'_, '_>,
-    change: Change<'_>,
+    ctx: &mut ApplyContext<'_, '_>,
+    change: ContactChange<'_>,
     counts: &AccountRow,
-    word: Subscription,
+    action: Subscription,
 ) -> Result<(), Error> {
-    let Change {
+    let ContactChange {
         name,
         mut user,
         peer,
@@ -241,25 +256,25 @@ fn store(
     if after == before {
         return Ok(());
     }
-    settings::put(step, name, counts);
-    let key = Key::Contact(step.home(), name, peer);
+    settings::put(ctx, name, counts);
+    let key = Key::Contact(ctx.home(), name, peer);
     if after.is_listed || after.is_pending_in {
-        step.txn.put_row(&key, &after)
+        ctx.txn.put_row(&key, &after)
     } else {
-        step.txn.delete_row(&key)
+        ctx.txn.delete_row(&key)
     }
     let contact = Contact {
         user: peer.to_owned(),
         ..after
     };
-    notices::tell_contact(step, name, &mut user, contact, word)?;
-    step.txn.put_user(name, user);
+    notices::notify_contact_change(ctx, name, &mut user, contact, action)?;
+    ctx.txn.put_user(name, user);
     Ok(())
 }
 
 /// Changes the speaker's entry. False if the other person need not hear the word (RFC 6121, appendix A.2).
-fn say(contact: &mut Contact, word: Subscription) -> bool {
-    match word {
+fn apply_outbound(contact: &mut Contact, action: Subscription) -> bool {
+    match action {
         Subscription::Unspecified => false,
         Subscription::Subscribe => {
             contact.is_listed = true;
@@ -268,10 +283,10 @@ fn say(contact: &mut Contact, word: Subscription) -> bool {
             true
         }
         Subscription::Subscribed => {
-            let was_asked = take(&mut contact.is_pending_in);
-            contact.is_subscriber |= was_asked;
-            contact.is_listed |= was_asked;
-            was_asked
+            let was_pending = take(&mut contact.is_pending_in);
+            contact.is_subscriber |= was_pending;
+            contact.is_listed |= was_pending;
+            was_pending
         }
         Subscription::Unsubscribe => {
             take(&mut contact.is_subscribed) | take(&mut contact.is_pending_out)
@@ -283,8 +298,8 @@ fn say(contact: &mut Contact, word: Subscription) -> bool {
 }
 
 /// Changes the listener's entry (RFC 6121, appendix A.3).
-fn take_word(contact: &mut Contact, word: Subscription) {
-    match word {
+fn apply_inbound(contact: &mut Contact, action: Subscription) {
+    match action {
         Subscription::Unspecified => {}
         Subscription::Subscribe => contact.is_pending_in = true,
         Subscription::Subscribed => contact.is_subscribed |= take(&mut contact.is_pending_out),

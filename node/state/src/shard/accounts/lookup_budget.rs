@@ -13,73 +13,73 @@ use roost_proto::storage::{AccountRow, LookUp, Lookups, Outcome};
 use roost_proto::v1::{Code, Error as Rejection};
 
 use super::settings;
-use crate::shard::engine::apply_context::Step;
-use crate::shard::engine::rejection::{done, rejected, rejected_for, rejection};
+use crate::shard::engine::apply_context::ApplyContext;
+use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// Maximum number of remembered peers per user, 8 bytes each. Beyond it the oldest are dropped.
-const REMEMBERED_MAX: usize = 8_192;
+const CHARGED_PEERS_MAX: usize = 8_192;
 
 /// Returns the hash under which `user` remembers `peer`.
 #[must_use]
 pub fn lookup_hash(secret: &ClusterSecret, user: &str, peer: &str) -> u64 {
-    secret.number("lookup", &[user.as_bytes(), peer.as_bytes()])
+    secret.hash_u64("lookup", &[user.as_bytes(), peer.as_bytes()])
 }
 
 /// Returns the time until the budget allows one more lookup; 0 if it does now.
 #[must_use]
 pub fn lookup_wait_ms(account: &AccountRow, now_ms: u64) -> u64 {
     let now = Duration::from_millis(now_ms);
-    let wait = budget(account).wait(now, LOOKUPS.each, LOOKUPS.burst);
+    let wait = budget(account).wait(now, LOOKUPS.unit_cost, LOOKUPS.burst);
     wait.as_millis() as u64
 }
 
 /// Returns the error for a request that exceeds the budget.
 #[must_use]
 pub fn too_many_lookups(wait_ms: u64) -> Rejection {
-    let why = "you have looked up too many phone numbers";
+    let reason = "you have looked up too many phone numbers";
     Rejection {
         retry_after_ms: wait_ms,
-        ..rejection(Code::TooManyRequests, why)
+        ..rejection(Code::TooManyRequests, reason)
     }
 }
 
 /// Charges the peers that the user has not paid for yet.
-pub(crate) fn look_up(step: &mut Step<'_, '_>, lookup: &LookUp) -> Result<Outcome, Error> {
-    if step.account(&lookup.user)?.is_none() {
+pub(crate) fn look_up(ctx: &mut ApplyContext<'_, '_>, lookup: &LookUp) -> Result<Outcome, Error> {
+    if ctx.account(&lookup.user)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
-    let key = Key::Lookups(step.home(), &lookup.user);
-    let mut row: Lookups = step.txn.row(&key)?.unwrap_or_default();
+    let key = Key::Lookups(ctx.home(), &lookup.user);
+    let mut row: Lookups = ctx.txn.row(&key)?.unwrap_or_default();
     let mut new: BTreeSet<u64> = lookup.peers.iter().copied().collect();
-    for known in &row.peers {
-        new.remove(known);
+    for charged in &row.peers {
+        new.remove(charged);
     }
-    let mut account = settings::row(step, &lookup.user)?;
-    let wait_before_ms = lookup_wait_ms(&account, step.now());
+    let mut account = settings::load(ctx, &lookup.user)?;
+    let wait_before_ms = lookup_wait_ms(&account, ctx.now());
     if !new.is_empty() {
         let (mut budget, cost) = (budget(&account), LOOKUPS.cost(new.len()));
-        let now = Duration::from_millis(step.now());
+        let now = Duration::from_millis(ctx.now());
         if lookup.has_happened {
             budget.charge(now, cost);
         } else if let Err(wait) = budget.try_charge(now, cost, LOOKUPS.burst) {
-            return Ok(rejected_for(too_many_lookups(wait.as_millis() as u64)));
+            return Ok(rejected_with(too_many_lookups(wait.as_millis() as u64)));
         }
         account.lookups_full_ms = budget.0.as_millis() as u64;
-        settings::put(step, &lookup.user, &account);
+        settings::put(ctx, &lookup.user, &account);
         row.peers.extend(new);
-        let surplus = row.peers.len().saturating_sub(REMEMBERED_MAX);
-        row.peers.drain(..surplus);
-        step.txn.put_row(&key, &row);
+        let excess = row.peers.len().saturating_sub(CHARGED_PEERS_MAX);
+        row.peers.drain(..excess);
+        ctx.txn.put_row(&key, &row);
     }
-    let wait_ms = lookup_wait_ms(&account, step.now());
+    let wait_ms = lookup_wait_ms(&account, ctx.now());
     if wait_ms > 0 && wait_before_ms == 0 {
         // The sessions learn from their new attachments that they are restricted.
-        step.attach_again(&lookup.user);
+        ctx.reattach(&lookup.user);
     }
     Ok(if wait_ms > 0 && lookup.has_happened {
-        rejected_for(too_many_lookups(wait_ms))
+        rejected_with(too_many_lookups(wait_ms))
     } else {
         done(false)
     })

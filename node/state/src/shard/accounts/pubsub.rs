@@ -8,7 +8,7 @@ use roost_proto::storage::{
 use roost_proto::v1::Code;
 
 use super::settings;
-use crate::shard::engine::apply_context::{Step, less};
+use crate::shard::engine::apply_context::{ApplyContext, subtract};
 use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -43,31 +43,33 @@ pub const TOPIC_PRIVATE: TopicOptions = TopicOptions {
 };
 
 /// Publishes an item, or replaces it, and sets the options of its topic. Publishing the same again changes nothing.
-pub(crate) fn publish(step: &mut Step<'_, '_>, publish: &Publish) -> Result<Outcome, Error> {
+pub(crate) fn publish(ctx: &mut ApplyContext<'_, '_>, publish: &Publish) -> Result<Outcome, Error> {
     let Publish {
         user, topic, item, ..
     } = publish;
-    if let Err(rejected) = settings::member(step, user, publish.by_device)? {
-        return Ok(rejected);
+    if let Err(rejection) = settings::authorize_device(ctx, user, publish.by_device)? {
+        return Ok(rejection);
     }
-    let home = step.home();
-    let mut account = settings::row(step, user)?;
-    let known: Option<TopicRow> = step.txn.row(&Key::Topic(home, user, topic))?;
-    account.topics += u32::from(known.is_none());
+    let home = ctx.home();
+    let mut account = settings::load(ctx, user)?;
+    let existing: Option<TopicRow> = ctx.txn.row(&Key::Topic(home, user, topic))?;
+    account.topics += u32::from(existing.is_none());
     if account.topics > TOPICS_MAX {
-        let why = "the account has too many topics: delete one first";
-        return Ok(rejected(Code::QueueFull, why));
+        let reason = "the account has too many topics: delete one first";
+        return Ok(rejected(Code::QueueFull, reason));
     }
-    let mut row = known.unwrap_or_default();
+    let mut row = existing.unwrap_or_default();
     let options = publish.options.or(row.options).unwrap_or(TOPIC_DEFAULT);
     row.options = Some(options);
-    let old: Option<ItemRow> = step.txn.row(&Key::Item(home, user, topic, item))?;
+    let old: Option<ItemRow> = ctx.txn.row(&Key::Item(home, user, topic, item))?;
     let is_new = old
         .as_ref()
         .is_none_or(|old| old.payload != publish.payload);
     if !item.is_empty() && is_new {
         match old {
-            Some(old) => account.published_bytes = less(account.published_bytes, size(item, &old)),
+            Some(old) => {
+                account.published_bytes = subtract(account.published_bytes, item_bytes(item, &old))
+            }
             None => row.items += 1,
         }
         let new = ItemRow {
@@ -75,99 +77,103 @@ pub(crate) fn publish(step: &mut Step<'_, '_>, publish: &Publish) -> Result<Outc
             number: row.next_number,
         };
         row.next_number += 1;
-        account.published_bytes += size(item, &new);
+        account.published_bytes += item_bytes(item, &new);
         if account.published_bytes > BYTES_MAX {
-            let why = "the account has published too much: delete something first";
-            return Ok(rejected(Code::QueueFull, why));
+            let reason = "the account has published too much: delete something first";
+            return Ok(rejected(Code::QueueFull, reason));
         }
-        step.txn.put_row(&Key::Item(home, user, topic, item), &new);
+        ctx.txn.put_row(&Key::Item(home, user, topic, item), &new);
     }
     let items_max = options.items_max.clamp(1, ITEMS_MAX);
     if row.items > items_max {
-        drop_oldest(step, (user, topic), &mut row, &mut account, items_max)?;
+        evict_oldest(ctx, (user, topic), &mut row, &mut account, items_max)?;
     }
-    step.txn.put_row(&Key::Topic(home, user, topic), &row);
-    settings::put(step, user, &account);
+    ctx.txn.put_row(&Key::Topic(home, user, topic), &row);
+    settings::put(ctx, user, &account);
     Ok(done(false))
 }
 
 /// Deletes an item or a whole topic.
-pub(crate) fn retract(step: &mut Step<'_, '_>, retract: &Retract) -> Result<Outcome, Error> {
-    if let Err(rejected) = settings::member(step, &retract.user, retract.by_device)? {
-        return Ok(rejected);
+pub(crate) fn retract(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<Outcome, Error> {
+    if let Err(rejection) = settings::authorize_device(ctx, &retract.user, retract.by_device)? {
+        return Ok(rejection);
     }
-    delete(step, retract)?;
+    delete(ctx, retract)?;
     Ok(done(false))
 }
 
-fn delete(step: &mut Step<'_, '_>, retract: &Retract) -> Result<(), Error> {
+fn delete(ctx: &mut ApplyContext<'_, '_>, retract: &Retract) -> Result<(), Error> {
     let Retract {
         user, topic, item, ..
     } = retract;
-    let topic_key = Key::Topic(step.home(), user, topic);
-    let Some(mut row) = step.txn.row::<TopicRow>(&topic_key)? else {
+    let topic_key = Key::Topic(ctx.home(), user, topic);
+    let Some(mut row) = ctx.txn.row::<TopicRow>(&topic_key)? else {
         return Ok(());
     };
-    let mut account = settings::row(step, user)?;
+    let mut account = settings::load(ctx, user)?;
     if item.is_empty() {
-        drop_oldest(step, (user, topic), &mut row, &mut account, 0)?;
+        evict_oldest(ctx, (user, topic), &mut row, &mut account, 0)?;
         account.topics -= 1;
-        step.txn.delete_row(&topic_key);
+        ctx.txn.delete_row(&topic_key);
     } else {
-        let key = Key::Item(step.home(), user, topic, item);
-        let Some(old) = step.txn.row::<ItemRow>(&key)? else {
+        let key = Key::Item(ctx.home(), user, topic, item);
+        let Some(old) = ctx.txn.row::<ItemRow>(&key)? else {
             return Ok(());
         };
         row.items -= 1;
-        account.published_bytes = less(account.published_bytes, size(item, &old));
-        step.txn.delete_row(&key);
-        step.txn.put_row(&topic_key, &row);
+        account.published_bytes = subtract(account.published_bytes, item_bytes(item, &old));
+        ctx.txn.delete_row(&key);
+        ctx.txn.put_row(&topic_key, &row);
     }
-    settings::put(step, user, &account);
+    settings::put(ctx, user, &account);
     Ok(())
 }
 
 /// Deletes the notes of a device that was removed.
-pub(crate) fn forget_device(step: &mut Step<'_, '_>, user: &str, device: u32) -> Result<(), Error> {
+pub(crate) fn remove_device(
+    ctx: &mut ApplyContext<'_, '_>,
+    user: &str,
+    device: u32,
+) -> Result<(), Error> {
     for topic in [DEVICE_NOTES, DEVICE_NAMES] {
-        let note = Retract {
+        let retract = Retract {
             user: user.to_owned(),
             topic: topic.to_owned(),
             item: device.to_string(),
             ..Retract::default()
         };
-        delete(step, &note)?;
+        delete(ctx, &retract)?;
     }
     Ok(())
 }
 
 /// Deletes the oldest items until so many are left.
-fn drop_oldest(
-    step: &mut Step<'_, '_>,
+fn evict_oldest(
+    ctx: &mut ApplyContext<'_, '_>,
     (user, topic): (&str, &str),
     row: &mut TopicRow,
     account: &mut AccountRow,
-    left: u32,
+    keep: u32,
 ) -> Result<(), Error> {
     let mut items = Vec::new();
-    for found in step.txn.scan(keys::items_of(step.home(), user, topic)) {
-        let (key, value) = found?;
+    for result in ctx.txn.scan(keys::items_of(ctx.home(), user, topic)) {
+        let (key, value) = result?;
         let Key::Item(_, _, _, id) = Key::decode(Column::State, &key)? else {
             continue;
         };
         let item: ItemRow = value::decode("published item", &key, value)?;
-        items.push((item.number, size(id, &item), key.clone()));
+        items.push((item.number, item_bytes(id, &item), key.clone()));
     }
     items.sort_unstable_by_key(|(number, ..)| *number);
-    let surplus = items.len().saturating_sub(left as usize);
-    for (_, bytes, key) in items.into_iter().take(surplus) {
-        account.published_bytes = less(account.published_bytes, bytes);
+    let excess = items.len().saturating_sub(keep as usize);
+    for (_, bytes, key) in items.into_iter().take(excess) {
+        account.published_bytes = subtract(account.published_bytes, bytes);
         row.items -= 1;
-        step.txn.delete(key);
+        ctx.txn.delete(key);
     }
     Ok(())
 }
 
-pub(crate) fn size(id: &str, item: &ItemRow) -> u64 {
+pub(crate) fn item_bytes(id: &str, item: &ItemRow) -> u64 {
     (id.len() + item.payload.len()) as u64
 }

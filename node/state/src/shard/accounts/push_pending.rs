@@ -8,15 +8,15 @@ use roost_base::types::{DeviceId, UserId};
 use roost_proto::storage::{Device, User, Wake};
 use roost_proto::v1::{Envelope, Reference};
 
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::timers;
 
 /// An urgent message wakes devices for this long. A caller hardly waits longer.
-const URGENT_MS: u64 = 2 * 60 * 1000;
+const URGENT_TTL_MS: u64 = 2 * 60 * 1000;
 
 /// Notes a new entry, and names the devices that need a wake-up for it if they are away. The caller stores `user`.
-pub(crate) fn note(
-    step: &mut Step<'_, '_>,
+pub(crate) fn on_append(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     seq: u64,
@@ -27,28 +27,30 @@ pub(crate) fn note(
         return;
     }
     // Neither notices, copies of the user's own messages, nor changes of earlier messages wake a device.
-    let about = envelope.relates_to.as_deref();
-    let changes = about.is_some_and(Reference::redacts);
-    if envelope.from.is_empty() || !envelope.to.is_empty() || changes {
+    let relates_to = envelope.relates_to.as_deref();
+    let is_redaction = relates_to.is_some_and(Reference::redacts);
+    if envelope.from.is_empty() || !envelope.to.is_empty() || is_redaction {
         return;
     }
     user.wake_seq = seq;
     if envelope.urgent {
         user.urgent_seq = seq;
-        user.urgent_until_ms = expires_ms.min(step.now().saturating_add(URGENT_MS));
+        user.urgent_until_ms = expires_ms.min(ctx.now().saturating_add(URGENT_TTL_MS));
     }
     for device in &user.devices {
-        if need(user, device, step.now()).is_some()
+        if required_push(user, device, ctx.now()).is_some()
             && let Ok(name) = UserId::parse(name)
         {
-            step.effects.asleep.push((name, DeviceId(device.device)));
+            ctx.effects
+                .push_candidates
+                .push((name, DeviceId(device.device)));
         }
     }
 }
 
 /// The wake-up that a device needs if it is away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum PushKind {
     /// A message waits.
     Message,
     /// An urgent message waits.
@@ -57,32 +59,32 @@ pub enum Need {
 
 /// What a device must be woken for, if it is away. `now_ms` is shard time.
 #[must_use]
-pub fn need(user: &User, device: &Device, now_ms: u64) -> Option<Need> {
+pub fn required_push(user: &User, device: &Device, now_ms: u64) -> Option<PushKind> {
     if !device.has_push || user.suspended {
         return None;
     }
     let seen_seq = device.cursor_seq.max(user.done_seq);
     let is_urgent = user.urgent_seq > seen_seq && now_ms < user.urgent_until_ms;
     if is_urgent && now_ms >= device.urgent_again_ms {
-        return Some(Need::Urgent);
+        return Some(PushKind::Urgent);
     }
-    (is_needed(user, device) && device.wake_job.is_none()).then_some(Need::Message)
+    (has_pending_message(user, device) && device.wake_job.is_none()).then_some(PushKind::Message)
 }
 
 /// Whether a message that wakes devices waits for this one.
-pub(crate) fn is_needed(user: &User, device: &Device) -> bool {
+pub(crate) fn has_pending_message(user: &User, device: &Device) -> bool {
     user.wake_seq > device.cursor_seq.max(user.done_seq)
 }
 
 /// Ends the wake-up of a device that is back: the next message may wake it again. The caller stores the user.
-pub(crate) fn is_back(step: &mut Step<'_, '_>, device: &mut Device) {
+pub(crate) fn reset(ctx: &mut ApplyContext<'_, '_>, device: &mut Device) {
     if let Some(job) = device.wake_job.take() {
-        timers::remove(step, job);
+        timers::remove(ctx, job);
     }
     device.urgent_again_ms = 0;
 }
 
 /// The number of the device that is woken.
-pub(crate) fn device_of(wake: &Wake) -> u32 {
+pub(crate) fn target_device(wake: &Wake) -> u32 {
     wake.target.as_ref().map_or(0, |target| target.device)
 }

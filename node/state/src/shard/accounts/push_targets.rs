@@ -9,115 +9,126 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::Code;
 
-use super::push_pending::{Need, device_of, is_back, is_needed, need};
+use super::push_pending::{PushKind, has_pending_message, required_push, reset, target_device};
 use super::settings;
-use crate::shard::engine::apply_context::{DAY_MS, Step};
+use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::engine::timers;
 use crate::storage::Error;
 
 /// How long a push service is asked to wake a device, if it does not answer.
-const VALID_MS: u64 = 7 * DAY_MS;
+const PUSH_TTL_MS: u64 = 7 * DAY_MS;
 /// How often the pause before the next wake-up of a device that does not come back is doubled: up to 16 days.
-const DOUBLED_MAX: u32 = 4;
+const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 /// The pause between two urgent wake-ups of a device.
-const URGENT_PAUSE_MS: u64 = 20 * 1000;
+const URGENT_INTERVAL_MS: u64 = 20 * 1000;
 /// Length of a push service's token, in bytes.
 pub const TOKEN_BYTES_MAX: usize = 1024;
 
 /// Plans the wake-ups of devices that are away.
-pub(crate) fn plan(step: &mut Step<'_, '_>, wake: &WakeDevices) -> Result<Outcome, Error> {
-    for asleep in &wake.devices {
-        if !step.owns(&asleep.user) {
+pub(crate) fn schedule(
+    ctx: &mut ApplyContext<'_, '_>,
+    wake: &WakeDevices,
+) -> Result<Outcome, Error> {
+    for candidate in &wake.devices {
+        if !ctx.owns(&candidate.user) {
             continue;
         }
-        let Some((mut user, at)) = step.device(&asleep.user, asleep.device)? else {
+        let Some((mut user, index)) = ctx.device(&candidate.user, candidate.device)? else {
             continue;
         };
-        let now = step.now();
-        let Some(need) = need(&user, &user.devices[at], now) else {
+        let now = ctx.now();
+        let Some(kind) = required_push(&user, &user.devices[index], now) else {
             continue;
         };
-        let mut targets = settings::row(step, &asleep.user)?.push_targets.into_iter();
-        let Some(target) = targets.find(|target| target.device == asleep.device) else {
+        let mut targets = settings::load(ctx, &candidate.user)?
+            .push_targets
+            .into_iter();
+        let Some(target) = targets.find(|target| target.device == candidate.device) else {
             continue;
         };
-        let urgent = need == Need::Urgent;
+        let urgent = kind == PushKind::Urgent;
         let wake = Wake {
-            user: asleep.user.clone(),
+            user: candidate.user.clone(),
             target: Some(target),
             urgent,
             planned_ms: now,
             expires_ms: if urgent {
                 user.urgent_until_ms
             } else {
-                now.saturating_add(VALID_MS)
+                now.saturating_add(PUSH_TTL_MS)
             },
             repeats: 0,
         };
-        let job = timers::add(step, now, job::Job::Wake(wake));
-        let device = &mut user.devices[at];
-        if let Some(before) = device.wake_job.replace(job) {
-            timers::remove(step, before);
+        let job = timers::add(ctx, now, job::Job::Wake(wake));
+        let device = &mut user.devices[index];
+        if let Some(previous) = device.wake_job.replace(job) {
+            timers::remove(ctx, previous);
         }
         if urgent {
-            device.urgent_again_ms = now.saturating_add(URGENT_PAUSE_MS);
+            device.urgent_again_ms = now.saturating_add(URGENT_INTERVAL_MS);
         }
-        step.txn.put_user(&asleep.user, user);
+        ctx.txn.put_user(&candidate.user, user);
     }
     Ok(done(false))
 }
 
 /// Ends a wake-up that no push service has taken in time, or that came too late. If another message still waits, the device needs
 /// another one.
-pub(crate) fn give_up(step: &mut Step<'_, '_>, id: JobId, wake: &Wake) -> Result<(), Error> {
-    if let Some((mut user, at)) = step.device(&wake.user, device_of(wake))?
-        && user.devices[at].wake_job == Some(id)
+pub(crate) fn abandon(ctx: &mut ApplyContext<'_, '_>, id: JobId, wake: &Wake) -> Result<(), Error> {
+    if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
+        && user.devices[index].wake_job == Some(id)
     {
-        is_back(step, &mut user.devices[at]);
-        if need(&user, &user.devices[at], step.now()).is_some()
+        reset(ctx, &mut user.devices[index]);
+        if required_push(&user, &user.devices[index], ctx.now()).is_some()
             && let Ok(name) = UserId::parse(&wake.user)
         {
-            step.effects.asleep.push((name, DeviceId(device_of(wake))));
+            ctx.effects
+                .push_candidates
+                .push((name, DeviceId(target_device(wake))));
         }
-        step.txn.put_user(&wake.user, user);
+        ctx.txn.put_user(&wake.user, user);
     }
     Ok(())
 }
 
 /// Plans a wake-up for another time, unless the device is back.
-pub(crate) fn put(
-    step: &mut Step<'_, '_>,
+pub(crate) fn reschedule(
+    ctx: &mut ApplyContext<'_, '_>,
     id: JobId,
-    again: JobId,
+    new_id: JobId,
     wake: &Wake,
     job: Job,
 ) -> Result<(), Error> {
-    if let Some((mut user, at)) = step.device(&wake.user, device_of(wake))?
-        && user.devices[at].wake_job == Some(id)
+    if let Some((mut user, index)) = ctx.device(&wake.user, target_device(wake))?
+        && user.devices[index].wake_job == Some(id)
     {
-        timers::put(step, again, &job);
-        user.devices[at].wake_job = Some(again);
-        step.txn.put_user(&wake.user, user);
+        timers::put(ctx, new_id, &job);
+        user.devices[index].wake_job = Some(new_id);
+        ctx.txn.put_user(&wake.user, user);
     }
     Ok(())
 }
 
 /// Takes note that a push service has taken a wake-up. The device may never get it, and must not wait for its messages for ever. So it is
 /// woken again after a day, and then after longer pauses, while a message waits for it.
-pub(crate) fn repeat(step: &mut Step<'_, '_>, id: JobId, wake: &Wake) -> Result<(), Error> {
-    let Some((user, at)) = step.device(&wake.user, device_of(wake))? else {
+pub(crate) fn schedule_repeat(
+    ctx: &mut ApplyContext<'_, '_>,
+    id: JobId,
+    wake: &Wake,
+) -> Result<(), Error> {
+    let Some((user, index)) = ctx.device(&wake.user, target_device(wake))? else {
         return Ok(());
     };
-    if !is_needed(&user, &user.devices[at]) {
-        return give_up(step, id, wake);
+    if !has_pending_message(&user, &user.devices[index]) {
+        return abandon(ctx, id, wake);
     }
-    let pause_ms = DAY_MS << wake.repeats.min(DOUBLED_MAX);
-    let due_ms = step.now().saturating_add(pause_ms);
+    let delay_ms = DAY_MS << wake.repeats.min(BACKOFF_DOUBLINGS_MAX);
+    let due_ms = ctx.now().saturating_add(delay_ms);
     let next = Wake {
         urgent: false,
         planned_ms: due_ms,
-        expires_ms: due_ms.saturating_add(VALID_MS),
+        expires_ms: due_ms.saturating_add(PUSH_TTL_MS),
         repeats: wake.repeats + 1,
         ..wake.clone()
     };
@@ -125,24 +136,28 @@ pub(crate) fn repeat(step: &mut Step<'_, '_>, id: JobId, wake: &Wake) -> Result<
         failures: 0,
         job: Some(job::Job::Wake(next)),
     };
-    put(step, id, JobId { due_ms, ..id }, wake, job)
+    reschedule(ctx, id, JobId { due_ms, ..id }, wake, job)
 }
 
 /// Forgets a token that its push service does not know any more, unless the device has another one by now.
-pub(crate) fn forget_token(step: &mut Step<'_, '_>, wake: &Wake) -> Result<(), Error> {
-    let row = settings::row(step, &wake.user)?;
+pub(crate) fn remove_token(ctx: &mut ApplyContext<'_, '_>, wake: &Wake) -> Result<(), Error> {
+    let row = settings::load(ctx, &wake.user)?;
     let target = wake.target.as_ref();
-    if row.push_targets.iter().any(|known| Some(known) == target) {
-        set_target(step, &wake.user, device_of(wake), None)
+    if row
+        .push_targets
+        .iter()
+        .any(|existing| Some(existing) == target)
+    {
+        set_target(ctx, &wake.user, target_device(wake), None)
     } else {
         Ok(())
     }
 }
 
 /// Sets where a device is woken. Also a device with a password may do that.
-pub(crate) fn set(step: &mut Step<'_, '_>, set: &SetPush) -> Result<Outcome, Error> {
-    if let Err(rejected) = settings::member(step, &set.user, set.by_device)? {
-        return Ok(rejected);
+pub(crate) fn set(ctx: &mut ApplyContext<'_, '_>, set: &SetPush) -> Result<Outcome, Error> {
+    if let Err(rejection) = settings::authorize_device(ctx, &set.user, set.by_device)? {
+        return Ok(rejection);
     }
     if set.token.len() > TOKEN_BYTES_MAX {
         return Ok(rejected(Code::TooLarge, "the push token is too long"));
@@ -152,46 +167,47 @@ pub(crate) fn set(step: &mut Step<'_, '_>, set: &SetPush) -> Result<Outcome, Err
         service: set.service,
         token: set.token.clone(),
     });
-    set_target(step, &set.user, set.by_device, target)?;
+    set_target(ctx, &set.user, set.by_device, target)?;
     Ok(done(false))
 }
 
 /// Forgets where a removed device was woken.
-pub(crate) fn forget_device(
-    step: &mut Step<'_, '_>,
+pub(crate) fn remove_device(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     device: &Device,
 ) -> Result<(), Error> {
     if let Some(job) = device.wake_job {
-        timers::remove(step, job);
+        timers::remove(ctx, job);
     }
-    replace_target(step, name, device.device, None)
+    replace_target(ctx, name, device.device, None)
 }
 
 fn set_target(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     number: u32,
     target: Option<PushTarget>,
 ) -> Result<(), Error> {
-    if let Some((mut user, at)) = step.device(name, number)? {
-        let device = &mut user.devices[at];
+    if let Some((mut user, index)) = ctx.device(name, number)? {
+        let device = &mut user.devices[index];
         device.has_push = target.is_some();
-        is_back(step, device);
-        step.txn.put_user(name, user);
+        reset(ctx, device);
+        ctx.txn.put_user(name, user);
     }
-    replace_target(step, name, number, target)
+    replace_target(ctx, name, number, target)
 }
 
 fn replace_target(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     device: u32,
     target: Option<PushTarget>,
 ) -> Result<(), Error> {
-    let mut row = settings::row(step, name)?;
-    row.push_targets.retain(|known| known.device != device);
+    let mut row = settings::load(ctx, name)?;
+    row.push_targets
+        .retain(|existing| existing.device != device);
     row.push_targets.extend(target);
-    settings::put(step, name, &row);
+    settings::put(ctx, name, &row);
     Ok(())
 }

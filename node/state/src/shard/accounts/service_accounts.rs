@@ -9,63 +9,66 @@ use roost_proto::storage::{AddDevice, ChangeService, Outcome, Service, WebhookCa
 use roost_proto::v1::Code;
 
 use super::{devices, settings, webhooks};
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::{done, rejected};
 use crate::storage::Error;
 
 /// The name of the device as which nodes act for a service.
-const DEVICE: &str = "service";
+const DEVICE_NAME: &str = "service";
 
 /// Tokens of one service. A further one gets `QUEUE_FULL`.
 const SERVICE_TOKENS_MAX: usize = 16;
 
 /// Changes a service. Its account and its device are created if they are missing.
-pub(crate) fn change(step: &mut Step<'_, '_>, command: &ChangeService) -> Result<Outcome, Error> {
+pub(crate) fn change(
+    ctx: &mut ApplyContext<'_, '_>,
+    command: &ChangeService,
+) -> Result<Outcome, Error> {
     let name = &command.user;
     let change = command.change.as_ref().and_then(|it| it.change.as_ref());
     let Some(change) = change.filter(|_| UserId::is_service(name)) else {
-        let why = "the name of a service is no phone number, and begins neither with user. nor with group.";
-        return Ok(rejected(Code::Invalid, why));
+        let reason = "the name of a service is no phone number, and begins neither with user. nor with group.";
+        return Ok(rejected(Code::Invalid, reason));
     };
-    let mut service = settings::row(step, name)?.service.unwrap_or_default();
+    let mut service = settings::load(ctx, name)?.service.unwrap_or_default();
     if !apply(&mut service, change) {
         return Ok(rejected(Code::QueueFull, "a service has at most 16 tokens"));
     }
     // A mistyped name must not look like a withdrawn token.
-    if matches!(change, Change::Revoke(_)) && step.account(name)?.is_none() {
+    if matches!(change, Change::Revoke(_)) && ctx.account(name)?.is_none() {
         return Ok(rejected(Code::NotFound, "no such account"));
     }
     let add = AddDevice {
         user: name.clone(),
-        name: DEVICE.to_owned(),
+        name: DEVICE_NAME.to_owned(),
         key_hash: command.key_hash.clone(),
         ..AddDevice::default()
     };
-    let added = devices::add(step, &add)?;
+    let added = devices::add(ctx, &add)?;
     let Some(outcome::Outcome::Device(device)) = &added.outcome else {
         return Ok(added);
     };
-    let mut user = step.account(name)?.expect("the device has an account");
-    let mut row = settings::row(step, name)?;
-    let called = service.webhook.as_ref().map(|_| device.device);
-    let was_called = user.webhook.as_ref().map(|calls| calls.device);
+    let mut user = ctx.account(name)?.expect("the device has an account");
+    let mut row = settings::load(ctx, name)?;
+    let webhook_device = service.webhook.as_ref().map(|_| device.device);
+    let old_webhook_device = user.webhook.as_ref().map(|calls| calls.device);
     // A repeated command plans no new call.
-    if row.service.as_ref() == Some(&service) && called == was_called {
+    if row.service.as_ref() == Some(&service) && webhook_device == old_webhook_device {
         return Ok(done(false));
     }
-    webhooks::cancel(step, &mut user);
+    webhooks::cancel(ctx, &mut user);
     let seq = user.webhook.map_or(user.next_seq - 1, |calls| calls.seq);
-    user.webhook = called.map(|device| {
+    user.webhook = webhook_device.map(|device| {
         Box::new(WebhookCalls {
             device,
             seq,
             job: None,
         })
     });
-    webhooks::plan(step, name, &mut user);
-    step.txn.put_user(name, user);
+    webhooks::schedule(ctx, name, &mut user);
+    ctx.txn.put_user(name, user);
     row.service = Some(service);
-    settings::put(step, name, &row);
+    settings::put(ctx, name, &row);
     Ok(done(false))
 }
 
@@ -73,10 +76,12 @@ pub(crate) fn change(step: &mut Step<'_, '_>, command: &ChangeService) -> Result
 fn apply(service: &mut Service, change: &Change) -> bool {
     match change {
         Change::Grant(token) => {
-            service.tokens.retain(|known| known.name != token.name);
+            service
+                .tokens
+                .retain(|existing| existing.name != token.name);
             service.tokens.push(token.clone());
         }
-        Change::Revoke(name) => service.tokens.retain(|known| known.name != *name),
+        Change::Revoke(name) => service.tokens.retain(|existing| existing.name != *name),
         Change::Webhook(webhook) => {
             service.webhook = Some(webhook.clone()).filter(|it| !it.url.is_empty());
         }

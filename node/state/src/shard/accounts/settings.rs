@@ -7,14 +7,14 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::{Code, Error as Rejection};
 
-use crate::shard::engine::apply_context::{DAY_MS, Step};
-use crate::shard::engine::rejection::{done, rejected, rejected_for, rejection};
+use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
+use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::shard::queue::notices;
 use crate::storage::Error;
 use crate::storage::keys::{self, Key};
 
 /// How long a code for linking a device is valid.
-pub const LINK_VALID_MS: u64 = 5 * 60 * 1000;
+pub const LINK_TTL_MS: u64 = 5 * 60 * 1000;
 
 /// How many users an account can block. A further one gets `QUEUE_FULL`.
 const BLOCKS_MAX: u32 = 1000;
@@ -24,15 +24,15 @@ const BLOCKS_MAX: u32 = 1000;
 const FORMER_DEVICES_MAX: usize = 32;
 
 /// The pause after the first wrong code of a registration lock. Each further wrong code doubles it.
-const LOCK_PAUSE_MS: u64 = 60 * 1000;
-const LOCK_PAUSE_MAX_MS: u64 = DAY_MS;
+const LOCK_BACKOFF_MS: u64 = 60 * 1000;
+const LOCK_BACKOFF_MAX_MS: u64 = DAY_MS;
 
 /// Whole days without a connected device after which a registration lock no longer counts.
 const LOCK_IDLE_DAYS: u32 = 7;
 
 /// How long after its setting the first registration lock of an account begins to count. Somebody who had a device of the account for
 /// a minute can set it. Until then the owner of the phone number gets the account back with a PIN.
-pub(crate) const LOCK_COUNTS_AFTER_MS: u64 = 7 * DAY_MS;
+pub(crate) const LOCK_ACTIVATION_DELAY_MS: u64 = 7 * DAY_MS;
 
 /// Whole days without a connected device after which a registration of the phone number starts afresh. Providers give a number to the
 /// next customer after some months, in some countries after 45 days.
@@ -52,7 +52,7 @@ fn check_device(user: &User, by_device: u32) -> Result<Option<&Device>, Rejectio
 }
 
 /// As [`check_device`], for changes that a device with a password may not make: devices, codes and locks.
-pub(crate) fn check_manager(user: &User, by_device: u32) -> Result<(), Rejection> {
+pub(crate) fn check_can_manage(user: &User, by_device: u32) -> Result<(), Rejection> {
     match check_device(user, by_device)? {
         Some(device) if device.has_password => Err(rejection(
             Code::Forbidden,
@@ -63,281 +63,290 @@ pub(crate) fn check_manager(user: &User, by_device: u32) -> Result<(), Rejection
 }
 
 /// The account that a device wants to change, or the rejection.
-pub(crate) fn managed(
-    step: &mut Step<'_, '_>,
+pub(crate) fn authorize_management(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     by_device: u32,
 ) -> Result<Result<User, Outcome>, Error> {
-    let Some(user) = step.account(name)? else {
+    let Some(user) = ctx.account(name)? else {
         return Ok(Err(rejected(Code::NotFound, "no such account")));
     };
-    let allowed = check_manager(&user, by_device);
-    Ok(allowed.map(|()| user).map_err(rejected_for))
+    let allowed = check_can_manage(&user, by_device);
+    Ok(allowed.map(|()| user).map_err(rejected_with))
 }
 
 /// As [`managed`], for changes that a device with a password may make, too.
-pub(crate) fn member(
-    step: &mut Step<'_, '_>,
+pub(crate) fn authorize_device(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     by_device: u32,
 ) -> Result<Result<User, Outcome>, Error> {
-    let Some(user) = step.account(name)? else {
+    let Some(user) = ctx.account(name)? else {
         return Ok(Err(rejected(Code::NotFound, "no such account")));
     };
     let allowed = check_device(&user, by_device).map(drop);
-    Ok(allowed.map(|()| user).map_err(rejected_for))
+    Ok(allowed.map(|()| user).map_err(rejected_with))
 }
 
 /// Keeps the hash of a code for linking a device. It replaces an earlier code.
-pub(crate) fn create_link(step: &mut Step<'_, '_>, link: &CreateLink) -> Result<Outcome, Error> {
-    if let Err(rejected) = managed(step, &link.user, link.by_device)? {
-        return Ok(rejected);
+pub(crate) fn create_link(
+    ctx: &mut ApplyContext<'_, '_>,
+    link: &CreateLink,
+) -> Result<Outcome, Error> {
+    if let Err(rejection) = authorize_management(ctx, &link.user, link.by_device)? {
+        return Ok(rejection);
     }
-    let mut row = row(step, &link.user)?;
+    let mut row = load(ctx, &link.user)?;
     row.link_hash = link.code_hash.clone();
-    row.link_expires_ms = step.now().saturating_add(LINK_VALID_MS);
-    put(step, &link.user, &row);
+    row.link_expires_ms = ctx.now().saturating_add(LINK_TTL_MS);
+    put(ctx, &link.user, &row);
     Ok(done(false))
 }
 
 /// Whether a code for linking a device is the current one.
-pub(crate) fn link_is_valid(
-    step: &Step<'_, '_>,
+pub(crate) fn is_link_valid(
+    ctx: &ApplyContext<'_, '_>,
     name: &str,
     code_hash: &[u8],
 ) -> Result<bool, Error> {
-    let row = row(step, name)?;
-    let is_known = !row.link_hash.is_empty() && row.link_hash == code_hash;
-    Ok(is_known && step.now() < row.link_expires_ms)
+    let row = load(ctx, name)?;
+    let is_match = !row.link_hash.is_empty() && row.link_hash == code_hash;
+    Ok(is_match && ctx.now() < row.link_expires_ms)
 }
 
 /// Forgets the code for linking a device: each code adds one device.
-pub(crate) fn end_link(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
+pub(crate) fn revoke_link(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
     let row = AccountRow {
         link_hash: bytes::Bytes::new(),
         link_expires_ms: 0,
-        ..row(step, name)?
+        ..load(ctx, name)?
     };
-    put(step, name, &row);
+    put(ctx, name, &row);
     Ok(())
 }
 
 /// Sets or removes the registration lock. All devices are told.
-pub(crate) fn set_lock(step: &mut Step<'_, '_>, set: &SetLock) -> Result<Outcome, Error> {
-    let mut user = match managed(step, &set.user, set.by_device)? {
+pub(crate) fn set_lock(ctx: &mut ApplyContext<'_, '_>, set: &SetLock) -> Result<Outcome, Error> {
+    let mut user = match authorize_management(ctx, &set.user, set.by_device)? {
         Ok(user) => user,
-        Err(rejected) => return Ok(rejected),
+        Err(outcome) => return Ok(outcome),
     };
     if set.by_device != 0 {
         // A repeated command finds its new code in place. So the new code is a guess, too, and counts like one.
-        let known = row(step, &set.user)?.lock_hash;
-        let entered = if known == set.current_hash || known == set.lock_hash {
-            known
+        let stored = load(ctx, &set.user)?.lock_hash;
+        let entered = if stored == set.current_hash || stored == set.lock_hash {
+            stored
         } else {
             [&set.current_hash[..], &set.lock_hash[..]].concat().into()
         };
-        if let Err(rejection) = open_lock(step, &set.user, &user, &entered, LockUse::Change)? {
-            return Ok(rejected_for(rejection));
+        if let Err(rejection) = verify_lock(ctx, &set.user, &user, &entered, LockPurpose::Change)? {
+            return Ok(rejected_with(rejection));
         }
     }
-    let before = row(step, &set.user)?;
+    let before = load(ctx, &set.user)?;
     if before.lock_hash == set.lock_hash {
         return Ok(done(false));
     }
-    let (is_set, counted) = (!set.lock_hash.is_empty(), lock_counts(step, &before));
+    let (is_set, was_active) = (!set.lock_hash.is_empty(), is_lock_active(ctx, &before));
     let row = AccountRow {
         lock_hash: set.lock_hash.clone(),
-        lock_since_ms: match (is_set, counted) {
+        lock_since_ms: match (is_set, was_active) {
             (false, _) => 0,
             (true, true) => before.lock_since_ms,
-            (true, false) => step.now(),
+            (true, false) => ctx.now(),
         },
-        ..unlocked(before)
+        ..clear_attempts(before)
     };
-    put(step, &set.user, &row);
-    notices::tell_lock(step, &set.user, &mut user, set.by_device, is_set)?;
-    step.txn.put_user(&set.user, user);
+    put(ctx, &set.user, &row);
+    notices::notify_lock_change(ctx, &set.user, &mut user, set.by_device, is_set)?;
+    ctx.txn.put_user(&set.user, user);
     Ok(done(false))
 }
 
 /// What a registration lock is opened for. Each purpose has its own pauses.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LockUse {
+pub(crate) enum LockPurpose {
     Registration,
     Change,
 }
 
 /// Checks the code of the registration lock, if the account has one. A wrong code is counted, and the next try is rejected
 /// until a pause is over, even with the right code.
-pub(crate) fn open_lock(
-    step: &mut Step<'_, '_>,
+pub(crate) fn verify_lock(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &User,
     code_hash: &[u8],
-    purpose: LockUse,
+    purpose: LockPurpose,
 ) -> Result<Result<(), Rejection>, Error> {
-    let mut row = row(step, name)?;
+    let mut row = load(ctx, name)?;
     if row.lock_hash.is_empty() {
         return Ok(Ok(()));
     }
-    let (is_right, counts) = (row.lock_hash == code_hash, lock_counts(step, &row));
-    if !counts && (is_right || purpose == LockUse::Change) {
+    let (is_correct, is_active) = (row.lock_hash == code_hash, is_lock_active(ctx, &row));
+    if !is_active && (is_correct || purpose == LockPurpose::Change) {
         return Ok(Ok(()));
     }
-    if !counts || idle_days(step, user, &row) > LOCK_IDLE_DAYS {
+    if !is_active || idle_days(ctx, user, &row) > LOCK_IDLE_DAYS {
         // The code may be unknown to the owner of the phone number: another person has set it, or the number has a new owner.
         row.lock_hash = bytes::Bytes::new();
         row.lock_since_ms = 0;
-        put(step, name, &unlocked(row));
+        put(ctx, name, &clear_attempts(row));
         return Ok(Ok(()));
     }
-    let tries = match purpose {
-        LockUse::Registration => &mut row.registration_attempts,
-        LockUse::Change => &mut row.change_attempts,
+    let attempts = match purpose {
+        LockPurpose::Registration => &mut row.registration_attempts,
+        LockPurpose::Change => &mut row.change_attempts,
     };
-    let known = tries.get_or_insert_default();
-    let pause_ms = known.opens_ms.saturating_sub(step.now());
-    if pause_ms > 0 {
-        let why = "wrong codes of the registration lock were entered: wait before the next try";
-        return Ok(Err(locked(why, pause_ms)));
+    let state = attempts.get_or_insert_default();
+    let delay_ms = state.opens_ms.saturating_sub(ctx.now());
+    if delay_ms > 0 {
+        let reason = "wrong codes of the registration lock were entered: wait before the next try";
+        return Ok(Err(locked_error(reason, delay_ms)));
     }
     if code_hash.is_empty() {
-        let why = "the account has a registration lock: its code is needed, too";
-        return Ok(Err(locked(why, 0)));
+        let reason = "the account has a registration lock: its code is needed, too";
+        return Ok(Err(locked_error(reason, 0)));
     }
-    if is_right {
-        *tries = None;
-        put(step, name, &row);
+    if is_correct {
+        *attempts = None;
+        put(ctx, name, &row);
         return Ok(Ok(()));
     }
-    let mut pause_ms = 0;
-    if known.wrong_hash != code_hash {
-        pause_ms = (LOCK_PAUSE_MS << known.failures.min(16)).min(LOCK_PAUSE_MAX_MS);
-        known.failures += 1;
-        known.opens_ms = step.now().saturating_add(pause_ms);
-        known.wrong_hash = bytes::Bytes::copy_from_slice(code_hash);
-        put(step, name, &row);
+    let mut delay_ms = 0;
+    if state.wrong_hash != code_hash {
+        delay_ms = (LOCK_BACKOFF_MS << state.failures.min(16)).min(LOCK_BACKOFF_MAX_MS);
+        state.failures += 1;
+        state.opens_ms = ctx.now().saturating_add(delay_ms);
+        state.wrong_hash = bytes::Bytes::copy_from_slice(code_hash);
+        put(ctx, name, &row);
     }
-    let why = "the code of the registration lock is wrong";
-    Ok(Err(locked(why, pause_ms)))
+    let reason = "the code of the registration lock is wrong";
+    Ok(Err(locked_error(reason, delay_ms)))
 }
 
 /// Notes that the account has no device any more. The registration lock counts for a while longer.
-pub(crate) fn note_left(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
+pub(crate) fn record_last_device_removed(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+) -> Result<(), Error> {
     let row = AccountRow {
-        left_day: step.today(),
-        ..row(step, name)?
+        left_day: ctx.today(),
+        ..load(ctx, name)?
     };
-    put(step, name, &row);
+    put(ctx, name, &row);
     Ok(())
 }
 
 /// Whether no device of an existing account was connected for so long that its phone number may have a new owner.
-pub(crate) fn is_abandoned(step: &mut Step<'_, '_>, name: &str) -> Result<bool, Error> {
-    let Some(user) = step.account(name)? else {
+pub(crate) fn is_abandoned(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<bool, Error> {
+    let Some(user) = ctx.account(name)? else {
         return Ok(false);
     };
-    let row = row(step, name)?;
-    Ok(idle_days(step, &user, &row) > ABANDONED_DAYS)
+    let row = load(ctx, name)?;
+    Ok(idle_days(ctx, &user, &row) > ABANDONED_DAYS)
 }
 
 /// Blocks or unblocks another user.
-pub(crate) fn set_blocked(step: &mut Step<'_, '_>, set: &SetBlocked) -> Result<Outcome, Error> {
-    let mut user = match member(step, &set.user, set.by_device)? {
+pub(crate) fn set_blocked(
+    ctx: &mut ApplyContext<'_, '_>,
+    set: &SetBlocked,
+) -> Result<Outcome, Error> {
+    let mut user = match authorize_device(ctx, &set.user, set.by_device)? {
         Ok(user) => user,
-        Err(rejected) => return Ok(rejected),
+        Err(rejection) => return Ok(rejection),
     };
     if !UserId::is_valid(&set.peer) || set.peer == set.user {
         return Ok(rejected(Code::Invalid, "this user cannot be blocked"));
     }
-    let is_blocked = has_blocked(step, &set.user, &user, &set.peer)?;
+    let is_blocked = has_blocked(ctx, &set.user, &user, &set.peer)?;
     if is_blocked == set.blocked {
         return Ok(done(false));
     }
-    let key = Key::Block(step.home(), &set.user, &set.peer);
+    let key = Key::Block(ctx.home(), &set.user, &set.peer);
     if set.blocked {
         if user.blocked >= BLOCKS_MAX {
             return Ok(rejected(Code::QueueFull, "too many users are blocked"));
         }
         user.blocked += 1;
-        step.txn.put_empty(&key);
+        ctx.txn.put_empty(&key);
     } else {
         user.blocked -= 1;
-        step.txn.delete_row(&key);
+        ctx.txn.delete_row(&key);
     }
-    notices::tell_block(step, &set.user, &mut user, &set.peer, set.blocked)?;
-    step.txn.put_user(&set.user, user);
+    notices::notify_block_change(ctx, &set.user, &mut user, &set.peer, set.blocked)?;
+    ctx.txn.put_user(&set.user, user);
     Ok(done(false))
 }
 
 /// Whether a user has blocked another one. Most users have blocked nobody, so this rarely reads a row.
 pub(crate) fn has_blocked(
-    step: &Step<'_, '_>,
+    ctx: &ApplyContext<'_, '_>,
     name: &str,
     user: &User,
     peer: &str,
 ) -> Result<bool, Error> {
-    let key = Key::Block(step.home(), name, peer);
-    Ok(user.blocked > 0 && step.txn.get(&key.bytes())?.is_some())
+    let key = Key::Block(ctx.home(), name, peer);
+    Ok(user.blocked > 0 && ctx.txn.get(&key.bytes())?.is_some())
 }
 
 /// Suspends an account, or ends the suspension. Messages for the account are still accepted.
-pub(crate) fn suspend(step: &mut Step<'_, '_>, suspend: &Suspend) -> Result<Outcome, Error> {
-    let Some(mut user) = step.account(&suspend.user)? else {
+pub(crate) fn suspend(ctx: &mut ApplyContext<'_, '_>, suspend: &Suspend) -> Result<Outcome, Error> {
+    let Some(mut user) = ctx.account(&suspend.user)? else {
         return Ok(rejected(Code::NotFound, "no such account"));
     };
     if user.suspended != suspend.suspended {
         user.suspended = suspend.suspended;
         if user.suspended {
             for device in &user.devices {
-                step.end_sessions(&suspend.user, device.device, Code::Suspended);
+                ctx.close_sessions(&suspend.user, device.device, Code::Suspended);
             }
         }
-        step.txn.put_user(&suspend.user, user);
+        ctx.txn.put_user(&suspend.user, user);
     }
     Ok(done(false))
 }
 
 /// Remembers why these devices were removed, and forgets the oldest former devices.
-pub(crate) fn keep_former(
-    step: &mut Step<'_, '_>,
+pub(crate) fn record_former_devices(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     devices: &[Device],
     reason: Code,
 ) -> Result<(), Error> {
-    let home = step.home();
+    let home = ctx.home();
     for device in devices {
         let former = FormerDevice {
             key_hash: device.key_hash.clone(),
             reason: reason.into(),
         };
         let key = Key::FormerDevice(home, name, DeviceId(device.device));
-        step.txn.put_row(&key, &former);
+        ctx.txn.put_row(&key, &former);
     }
-    let rows = step.txn.scan(keys::former_devices_of(home, name));
+    let rows = ctx.txn.scan(keys::former_devices_of(home, name));
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
-    let surplus = rows.len().saturating_sub(FORMER_DEVICES_MAX);
-    for (key, _) in rows.into_iter().take(surplus) {
-        step.txn.delete(key);
+    let excess = rows.len().saturating_sub(FORMER_DEVICES_MAX);
+    for (key, _) in rows.into_iter().take(excess) {
+        ctx.txn.delete(key);
     }
     Ok(())
 }
 
 /// Days since a device of the account was connected.
-fn idle_days(step: &Step<'_, '_>, user: &User, row: &AccountRow) -> u32 {
-    let seen = user.devices.iter().map(|device| device.last_seen_day).max();
-    let last_day = seen.unwrap_or(0).max(row.left_day);
-    step.today().saturating_sub(last_day)
+fn idle_days(ctx: &ApplyContext<'_, '_>, user: &User, row: &AccountRow) -> u32 {
+    let last_seen = user.devices.iter().map(|device| device.last_seen_day).max();
+    let last_day = last_seen.unwrap_or(0).max(row.left_day);
+    ctx.today().saturating_sub(last_day)
 }
 
 /// Whether the account has a registration lock that has begun to count.
-fn lock_counts(step: &Step<'_, '_>, row: &AccountRow) -> bool {
-    let from_ms = row.lock_since_ms.saturating_add(LOCK_COUNTS_AFTER_MS);
-    !row.lock_hash.is_empty() && step.now() >= from_ms
+fn is_lock_active(ctx: &ApplyContext<'_, '_>, row: &AccountRow) -> bool {
+    let active_from_ms = row.lock_since_ms.saturating_add(LOCK_ACTIVATION_DELAY_MS);
+    !row.lock_hash.is_empty() && ctx.now() >= active_from_ms
 }
 
 /// Without the traces of wrong codes. `left_day` stays: without it and without devices, the account would seem abandoned.
-fn unlocked(row: AccountRow) -> AccountRow {
+fn clear_attempts(row: AccountRow) -> AccountRow {
     AccountRow {
         registration_attempts: None,
         change_attempts: None,
@@ -345,23 +354,23 @@ fn unlocked(row: AccountRow) -> AccountRow {
     }
 }
 
-fn locked(why: &str, retry_after_ms: u64) -> Rejection {
+fn locked_error(reason: &str, retry_after_ms: u64) -> Rejection {
     Rejection {
         retry_after_ms,
-        ..rejection(Code::Locked, why)
+        ..rejection(Code::Locked, reason)
     }
 }
 
-pub(crate) fn row(step: &Step<'_, '_>, name: &str) -> Result<AccountRow, Error> {
-    let row: Option<AccountRow> = step.txn.row(&Key::AccountRow(step.home(), name))?;
+pub(crate) fn load(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<AccountRow, Error> {
+    let row: Option<AccountRow> = ctx.txn.row(&Key::AccountRow(ctx.home(), name))?;
     Ok(row.unwrap_or_default())
 }
 
-pub(crate) fn put(step: &mut Step<'_, '_>, name: &str, row: &AccountRow) {
-    let key = Key::AccountRow(step.home(), name);
+pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, name: &str, row: &AccountRow) {
+    let key = Key::AccountRow(ctx.home(), name);
     if *row == AccountRow::default() {
-        step.txn.delete_row(&key)
+        ctx.txn.delete_row(&key)
     } else {
-        step.txn.put_row(&key, row)
+        ctx.txn.put_row(&key, row)
     }
 }

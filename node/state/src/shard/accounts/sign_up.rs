@@ -4,57 +4,60 @@
 //! a PIN: it is computed from the request, and compared by its hash. The answers to a request are the same
 //! whether or not the number has an account.
 
-use roost_base::limits::Bound;
+use roost_base::limits::FairShare;
 use roost_base::types::UserHash;
 use roost_proto::storage::{
     Outcome, PinRequest, Register, RequestPin, SendPin, SignUp, job, outcome,
 };
 use roost_proto::v1::{Code, Error as Rejection};
 
-use super::settings::LockUse;
+use super::settings::LockPurpose;
 use super::{devices, lifecycle, settings};
-use crate::shard::engine::apply_context::{DAY_MS, Step};
-use crate::shard::engine::rejection::{done, rejected, rejected_for, rejection};
+use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
+use crate::shard::engine::rejection::{done, rejected, rejected_with, rejection};
 use crate::shard::engine::timers;
-use crate::shard::engine::timers::valid_until_ms;
+use crate::shard::engine::timers::pin_expires_ms;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// How often a wrong PIN can be entered for one request. Then another PIN must be requested.
-const TRIES_MAX: usize = 5;
+const PIN_ATTEMPTS_MAX: usize = 5;
 
 /// Text messages to one phone number within [`KEPT_MS`]. The networks that request them share this bound.
-const TEXTS_MAX: u64 = 10;
+const SMS_PER_NUMBER_MAX: u64 = 10;
 
 /// How long a request counts in the number's text messages.
-const KEPT_MS: u64 = DAY_MS;
+const SMS_WINDOW_MS: u64 = DAY_MS;
 
 /// The pause after the first text message that one network requests for a number. Each further message doubles it.
-const PAUSE_MS: u64 = 30 * 1000;
-const PAUSE_MAX_MS: u64 = 60 * 60 * 1000;
+const SMS_BACKOFF_MS: u64 = 30 * 1000;
+const SMS_BACKOFF_MAX_MS: u64 = 60 * 60 * 1000;
 
 /// Records a request for a PIN, and the job that sends the PIN.
-pub(crate) fn request_pin(step: &mut Step<'_, '_>, request: &RequestPin) -> Result<Outcome, Error> {
+pub(crate) fn request_pin(
+    ctx: &mut ApplyContext<'_, '_>,
+    request: &RequestPin,
+) -> Result<Outcome, Error> {
     if !request.user.starts_with('+') {
         return Ok(rejected(Code::Invalid, "only phone numbers can sign up"));
     }
-    let number = step.hash(&request.user);
-    let known = row(step, number)?;
-    let is_new = known.is_none();
-    let mut row = known.unwrap_or_default();
-    if let Some(at) = find(&row, &request.request) {
-        return Ok(if row.requests[at].call == request.call {
+    let number = ctx.user_hash(&request.user);
+    let existing = load(ctx, number)?;
+    let is_new = existing.is_none();
+    let mut row = existing.unwrap_or_default();
+    if let Some(index) = find(&row, &request.request) {
+        return Ok(if row.requests[index].call == request.call {
             done(false)
         } else {
             rejected(Code::AlreadyExists, "this PIN was requested before")
         });
     }
-    let now = step.now();
-    forget_old(&mut row, now);
+    let now = ctx.now();
+    prune_requests(&mut row, now);
     let wait_ms = wait_ms(&row, request.network, now);
     if wait_ms > 0 {
-        let why = "too many PINs were requested for this phone number";
-        return Ok(too_many(wait_ms, why));
+        let reason = "too many PINs were requested for this phone number";
+        return Ok(too_many_requests(wait_ms, reason));
     }
     row.requests.push(PinRequest {
         request: request.request.clone(),
@@ -63,82 +66,87 @@ pub(crate) fn request_pin(step: &mut Step<'_, '_>, request: &RequestPin) -> Resu
         call: request.call,
         ..PinRequest::default()
     });
-    put(step, number, &row);
+    put(ctx, number, &row);
     let pin = SendPin {
         user: request.user.clone(),
         request: request.request.clone(),
         requested_ms: now,
     };
-    timers::add(step, now, job::Job::SendPin(pin));
+    timers::add(ctx, now, job::Job::SendPin(pin));
     if is_new {
-        plan_forgetting(step, number, now);
+        schedule_expiry(ctx, number, now);
     }
     Ok(done(false))
 }
 
 /// Registers a phone number with a PIN. The new device replaces all others. If they were away for long, it gets a new account, because
 /// the number may have a new owner. A repeated call with the same key gets the same answer.
-pub(crate) fn register(step: &mut Step<'_, '_>, new: &Register) -> Result<Outcome, Error> {
-    let known = step.account(&new.user)?.and_then(|user| {
+pub(crate) fn register(
+    ctx: &mut ApplyContext<'_, '_>,
+    command: &Register,
+) -> Result<Outcome, Error> {
+    let existing = ctx.account(&command.user)?.and_then(|user| {
         let mut devices = user.devices.iter();
-        let device = devices.find(|device| device.key_hash == new.key_hash)?;
-        Some(devices::added(&user, device))
+        let device = devices.find(|device| device.key_hash == command.key_hash)?;
+        Some(devices::device_outcome(&user, device))
     });
-    if let Some(known) = known {
-        return Ok(known);
+    if let Some(existing) = existing {
+        return Ok(existing);
     }
-    let number = step.hash(&new.user);
-    let mut row = row(step, number)?.unwrap_or_default();
-    let Some(at) = find(&row, &new.request).filter(|at| is_open(step, &row.requests[*at])) else {
-        return Ok(expired());
+    let number = ctx.user_hash(&command.user);
+    let mut row = load(ctx, number)?.unwrap_or_default();
+    let Some(index) =
+        find(&row, &command.request).filter(|index| is_redeemable(ctx, &row.requests[*index]))
+    else {
+        return Ok(pin_expired());
     };
-    let request = &mut row.requests[at];
-    let was_tried = request.attempts.contains(&new.attempt);
-    if request.attempts.len() >= TRIES_MAX && !was_tried {
-        return Ok(expired());
+    let request = &mut row.requests[index];
+    let is_retry = request.attempts.contains(&command.attempt);
+    if request.attempts.len() >= PIN_ATTEMPTS_MAX && !is_retry {
+        return Ok(pin_expired());
     }
-    let pin = step
+    let pin = ctx
         .secret
-        .pin(&new.user, &request.request, request.requested_ms);
-    if new.pin_hash != step.secret.code_hash(&new.user, &pin)[..] {
-        if !was_tried {
-            request.attempts.push(new.attempt);
-            put(step, number, &row);
+        .pin(&command.user, &request.request, request.requested_ms);
+    if command.pin_hash != ctx.secret.code_hash(&command.user, &pin)[..] {
+        if !is_retry {
+            request.attempts.push(command.attempt);
+            put(ctx, number, &row);
         }
         return Ok(rejected(Code::WrongPin, "the PIN is wrong"));
     }
     request.closed = true;
-    let mut user = match lifecycle::open(step, &new.user)? {
+    let mut user = match lifecycle::get_or_create(ctx, &command.user)? {
         Ok(user) if user.suspended => {
             return Ok(rejected(Code::Suspended, "the account is suspended"));
         }
         Ok(user) => user,
-        Err(rejected) => return Ok(rejected),
+        Err(denial) => return Ok(denial),
     };
-    if settings::is_abandoned(step, &new.user)? {
+    if settings::is_abandoned(ctx, &command.user)? {
         let former = user.devices.clone();
-        let removed = lifecycle::remove(step, &new.user, user)?;
+        let removed = lifecycle::remove(ctx, &command.user, user)?;
         if removed != done(false) {
             return Ok(removed);
         }
         // A long queue is deleted in several steps. Until then the requester has to try again.
-        user = match lifecycle::open(step, &new.user)? {
+        user = match lifecycle::get_or_create(ctx, &command.user)? {
             Ok(user) => user,
-            Err(rejected) => return Ok(rejected),
+            Err(denial) => return Ok(denial),
         };
-        settings::keep_former(step, &new.user, &former, Code::RegisteredElsewhere)?;
+        settings::record_former_devices(ctx, &command.user, &former, Code::RegisteredElsewhere)?;
     }
-    if let Err(rejection) = settings::open_lock(
-        step,
-        &new.user,
+    if let Err(rejection) = settings::verify_lock(
+        ctx,
+        &command.user,
         &user,
-        &new.lock_hash,
-        LockUse::Registration,
+        &command.lock_hash,
+        LockPurpose::Registration,
     )? {
-        return Ok(rejected_for(rejection));
+        return Ok(rejected_with(rejection));
     }
-    put(step, number, &row);
-    let mut added = devices::replace(step, new, user)?;
+    put(ctx, number, &row);
+    let mut added = devices::replace_all(ctx, command, user)?;
     if let Some(outcome::Outcome::Device(device)) = &mut added.outcome {
         device.is_pin_verified = true;
     }
@@ -147,83 +155,88 @@ pub(crate) fn register(step: &mut Step<'_, '_>, new: &Register) -> Result<Outcom
 
 /// Deletes requests that no longer count, and with the last one everything about the phone number. This is the work of the
 /// number's `forget_sign_up` job, which is deleted already.
-pub(crate) fn forget(step: &mut Step<'_, '_>, number: &[u8]) -> Result<(), Error> {
+pub(crate) fn expire(ctx: &mut ApplyContext<'_, '_>, number: &[u8]) -> Result<(), Error> {
     let number = UserHash(number.try_into().expect("only this module writes the job"));
-    let Some(mut row) = row(step, number)? else {
+    let Some(mut row) = load(ctx, number)? else {
         return Ok(());
     };
-    forget_old(&mut row, step.now());
+    prune_requests(&mut row, ctx.now());
     match row.requests.last() {
         Some(last) => {
             let requested_ms = last.requested_ms;
-            put(step, number, &row);
-            plan_forgetting(step, number, requested_ms);
+            put(ctx, number, &row);
+            schedule_expiry(ctx, number, requested_ms);
         }
-        None => step.txn.delete_row(&Key::SignUp(step.home(), number)),
+        None => ctx.txn.delete_row(&Key::SignUp(ctx.home(), number)),
     }
     Ok(())
 }
 
 /// How long a network must wait before it can request another PIN for a number; 0 if it need not wait.
 fn wait_ms(row: &SignUp, network: u64, now_ms: u64) -> u64 {
-    let of_network = row.requests.iter().filter(|known| known.network == network);
-    let held = of_network.clone().count() as u64;
-    let texts = Bound {
-        max: TEXTS_MAX,
-        taken: row.requests.len() as u64,
+    let from_network = row
+        .requests
+        .iter()
+        .filter(|existing| existing.network == network);
+    let network_count = from_network.clone().count() as u64;
+    let quota = FairShare {
+        max: SMS_PER_NUMBER_MAX,
+        used: row.requests.len() as u64,
     };
-    let free_from_ms = if texts.has_room(1) && texts.allows(held, 1) {
-        of_network.last().map_or(0, |last| {
-            let pause_ms = (PAUSE_MS << (held - 1).min(16)).min(PAUSE_MAX_MS);
-            last.requested_ms.saturating_add(pause_ms)
+    let allowed_at_ms = if quota.has_capacity(1) && quota.allows(network_count, 1) {
+        from_network.last().map_or(0, |last| {
+            let backoff_ms =
+                (SMS_BACKOFF_MS << (network_count - 1).min(16)).min(SMS_BACKOFF_MAX_MS);
+            last.requested_ms.saturating_add(backoff_ms)
         })
     } else {
-        row.requests
-            .first()
-            .map_or(0, |oldest| oldest.requested_ms.saturating_add(KEPT_MS))
+        row.requests.first().map_or(0, |oldest| {
+            oldest.requested_ms.saturating_add(SMS_WINDOW_MS)
+        })
     };
-    free_from_ms.saturating_sub(now_ms)
+    allowed_at_ms.saturating_sub(now_ms)
 }
 
-fn forget_old(row: &mut SignUp, now_ms: u64) {
-    let counts = |request: &PinRequest| request.requested_ms.saturating_add(KEPT_MS) > now_ms;
-    row.requests.retain(counts);
+fn prune_requests(row: &mut SignUp, now_ms: u64) {
+    let is_in_window =
+        |request: &PinRequest| request.requested_ms.saturating_add(SMS_WINDOW_MS) > now_ms;
+    row.requests.retain(is_in_window);
 }
 
 /// Whether a PIN can still be entered for a request.
-fn is_open(step: &Step<'_, '_>, request: &PinRequest) -> bool {
-    !request.closed && step.now() < valid_until_ms(request.requested_ms)
+fn is_redeemable(ctx: &ApplyContext<'_, '_>, request: &PinRequest) -> bool {
+    !request.closed && ctx.now() < pin_expires_ms(request.requested_ms)
 }
 
 fn find(row: &SignUp, request: &[u8]) -> Option<usize> {
     let mut requests = row.requests.iter();
-    requests.position(|known| known.request == request)
+    requests.position(|existing| existing.request == request)
 }
 
-fn too_many(wait_ms: u64, why: &str) -> Outcome {
-    rejected_for(Rejection {
+fn too_many_requests(wait_ms: u64, reason: &str) -> Outcome {
+    rejected_with(Rejection {
         retry_after_ms: wait_ms,
-        ..rejection(Code::TooManyRequests, why)
+        ..rejection(Code::TooManyRequests, reason)
     })
 }
 
-fn expired() -> Outcome {
+fn pin_expired() -> Outcome {
     rejected(
         Code::PinExpired,
         "the PIN has expired, or was entered wrongly too often: request another one",
     )
 }
 
-fn plan_forgetting(step: &mut Step<'_, '_>, number: UserHash, requested_ms: u64) {
+fn schedule_expiry(ctx: &mut ApplyContext<'_, '_>, number: UserHash, requested_ms: u64) {
     let job = job::Job::ExpireSignUp(number.0.to_vec().into());
-    timers::add(step, requested_ms.saturating_add(KEPT_MS), job);
+    timers::add(ctx, requested_ms.saturating_add(SMS_WINDOW_MS), job);
 }
 
-fn row(step: &Step<'_, '_>, number: UserHash) -> Result<Option<SignUp>, Error> {
-    step.txn.row(&Key::SignUp(step.home(), number))
+fn load(ctx: &ApplyContext<'_, '_>, number: UserHash) -> Result<Option<SignUp>, Error> {
+    ctx.txn.row(&Key::SignUp(ctx.home(), number))
 }
 
-fn put(step: &mut Step<'_, '_>, number: UserHash, row: &SignUp) {
-    let key = Key::SignUp(step.home(), number);
-    step.txn.put_row(&key, row);
+fn put(ctx: &mut ApplyContext<'_, '_>, number: UserHash, row: &SignUp) {
+    let key = Key::SignUp(ctx.home(), number);
+    ctx.txn.put_row(&key, row);
 }

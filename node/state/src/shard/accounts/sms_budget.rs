@@ -6,25 +6,25 @@
 use roost_proto::storage::{Applied, Limits, Outcome, ReserveSms};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use crate::shard::engine::apply_context::{DAY_MS, Step, day};
-use crate::shard::engine::rejection::{done, rejected_for, rejection};
+use crate::shard::engine::apply_context::{ApplyContext, DAY_MS, day};
+use crate::shard::engine::rejection::{done, rejected_with, rejection};
 
 /// Reserves one SMS in today's budget (UTC, shard time), or refunds one. A repeated command counts
 /// once, unless another one came between.
-pub(crate) fn take_text(step: &mut Step<'_, '_>, text: &ReserveSms) -> Outcome {
-    if step.sums.last_sms_request == text.request {
+pub(crate) fn reserve_sms(ctx: &mut ApplyContext<'_, '_>, command: &ReserveSms) -> Outcome {
+    if ctx.applied.last_sms_request == command.request {
         return done(false);
     }
-    if text.is_refund {
-        if step.sums.sms_day == step.today() {
-            step.sums.sms_count = step.sums.sms_count.saturating_sub(1);
+    if command.is_refund {
+        if ctx.applied.sms_day == ctx.today() {
+            ctx.applied.sms_count = ctx.applied.sms_count.saturating_sub(1);
         }
-        step.sums.last_sms_request = text.request;
+        ctx.applied.last_sms_request = command.request;
         return done(false);
     }
-    match take(&mut step.sums, &step.limits, text.request) {
+    match try_reserve(&mut ctx.applied, &ctx.limits, command.request) {
         Ok(()) => done(false),
-        Err(wait_ms) => rejected_for(Rejection {
+        Err(wait_ms) => rejected_with(Rejection {
             retry_after_ms: wait_ms,
             ..rejection(Code::TooManyRequests, "no more PINs can be sent today")
         }),
@@ -32,18 +32,18 @@ pub(crate) fn take_text(step: &mut Step<'_, '_>, text: &ReserveSms) -> Outcome {
 }
 
 /// An error is the time until the next day's budget, milliseconds.
-fn take(sums: &mut Applied, limits: &Limits, request: u64) -> Result<(), u64> {
-    let today = day(sums.time_ms);
-    let taken = if sums.sms_day == today {
-        sums.sms_count
+fn try_reserve(applied: &mut Applied, limits: &Limits, request: u64) -> Result<(), u64> {
+    let today = day(applied.time_ms);
+    let used = if applied.sms_day == today {
+        applied.sms_count
     } else {
         0
     };
-    if taken >= limits.sms_per_day_max {
-        return Err(DAY_MS - sums.time_ms % DAY_MS);
+    if used >= limits.sms_per_day_max {
+        return Err(DAY_MS - applied.time_ms % DAY_MS);
     }
-    (sums.sms_day, sums.sms_count) = (today, taken + 1);
-    sums.last_sms_request = request;
+    (applied.sms_day, applied.sms_count) = (today, used + 1);
+    applied.last_sms_request = request;
     Ok(())
 }
 
@@ -52,20 +52,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_day_has_its_budget() {
+    fn budget_resets_daily() {
         let limits = Limits {
             sms_per_day_max: 2,
             ..Limits::default()
         };
-        let mut sums = Applied {
+        let mut applied = Applied {
             time_ms: 20_000 * DAY_MS + 1,
             ..Applied::default()
         };
-        let take = |sums: &mut Applied| take(sums, &limits, 7);
-        assert_eq!([take(&mut sums), take(&mut sums)], [Ok(()); 2]);
-        assert_eq!(take(&mut sums), Err(DAY_MS - 1));
-        sums.time_ms += DAY_MS - 1;
-        assert_eq!(take(&mut sums), Ok(()), "the next day");
-        assert_eq!((sums.sms_day, sums.sms_count), (20_001, 1));
+        let reserve = |applied: &mut Applied| try_reserve(applied, &limits, 7);
+        assert_eq!([reserve(&mut applied), reserve(&mut applied)], [Ok(()); 2]);
+        assert_eq!(reserve(&mut applied), Err(DAY_MS - 1));
+        applied.time_ms += DAY_MS - 1;
+        assert_eq!(reserve(&mut applied), Ok(()), "the next day");
+        assert_eq!((applied.sms_day, applied.sms_count), (20_001, 1));
     }
 }

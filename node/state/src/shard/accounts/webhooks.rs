@@ -11,9 +11,9 @@ use roost_proto::storage::{Job, JobId, MessageId, User, job};
 use roost_proto::v1::Envelope;
 use sha2::{Digest as _, Sha256};
 
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::timers;
-use crate::shard::engine::timers::needs_call;
+use crate::shard::engine::timers::has_pending_webhook;
 use crate::shard::queue::message_index;
 use crate::storage::Error;
 use crate::storage::keys::Key;
@@ -40,8 +40,8 @@ pub fn message_id(envelope: &Envelope) -> Bytes {
 }
 
 /// Plans a call for a new entry, and sets its `relates_to_id`. The caller stores `user`.
-pub(crate) fn note(
-    step: &mut Step<'_, '_>,
+pub(crate) fn on_append(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     seq: u64,
@@ -54,81 +54,83 @@ pub(crate) fn note(
     if envelope.to.is_empty() || envelope.device != calls.device {
         calls.seq = seq;
         if calls.job.is_none() {
-            plan(step, name, user);
+            schedule(ctx, name, user);
         }
     }
-    index(step, name, seq, envelope)
+    update_index(ctx, name, seq, envelope)
 }
 
-fn index(
-    step: &mut Step<'_, '_>,
+fn update_index(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     seq: u64,
     envelope: &mut Envelope,
 ) -> Result<(), Error> {
-    let (home, page) = (step.home(), seq / INDEX_PAGE_ENTRIES_MAX);
+    let (home, page) = (ctx.home(), seq / INDEX_PAGE_ENTRIES_MAX);
     let previous = page.saturating_sub(1);
     if seq.is_multiple_of(INDEX_PAGE_ENTRIES_MAX) {
         let start = |page| Key::MessageId(home, name, page, UserHash([0; 16]), 0).encode();
-        step.txn.delete_range(start(0)..start(previous));
+        ctx.txn.delete_range(start(0)..start(previous));
     }
     if envelope.from.is_empty() || !envelope.to.is_empty() {
         return Ok(());
     }
-    let conversation = message_index::conversation(step.secret, envelope);
-    let key = |page, place| Key::MessageId(home, name, page, conversation, place);
+    let conversation = message_index::conversation_hash(ctx.secret, envelope);
+    let key = |page, message_seq| Key::MessageId(home, name, page, conversation, message_seq);
     // Outside groups, the service's own messages have their places in another queue.
-    let about = envelope.relates_to.as_deref();
-    if let Some(about) = about.filter(|it| !envelope.group.is_empty() || it.author != name) {
-        let place = about.message_ref.unwrap_or_default().seq;
-        let found: Option<MessageId> = step.txn.row(&key(page, place))?;
-        let found = found.or(step.txn.row(&key(previous, place))?);
+    let relates_to = envelope.relates_to.as_deref();
+    if let Some(relates_to) =
+        relates_to.filter(|it| !envelope.group.is_empty() || it.author != name)
+    {
+        let message_seq = relates_to.message_ref.unwrap_or_default().seq;
+        let found: Option<MessageId> = ctx.txn.row(&key(page, message_seq))?;
+        let found = found.or(ctx.txn.row(&key(previous, message_seq))?);
         envelope.relates_to_id = found.unwrap_or_default().id;
     }
-    let (place, id) = (
+    let (message_seq, id) = (
         envelope.message_ref.map_or(seq, |it| it.seq),
         message_id(envelope),
     );
-    step.txn.put_row(&key(page, place), &MessageId { id });
+    ctx.txn.put_row(&key(page, message_seq), &MessageId { id });
     Ok(())
 }
 
 /// Plans a call for now, if entries wait. It takes the place of a later one. The caller stores `user`.
-pub(crate) fn plan(step: &mut Step<'_, '_>, name: &str, user: &mut User) {
-    cancel(step, user);
-    if needs_call(user)
+pub(crate) fn schedule(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
+    cancel(ctx, user);
+    if has_pending_webhook(user)
         && let Some(calls) = &mut user.webhook
     {
         let call = job::Job::CallWebhook(name.to_owned());
-        calls.job = Some(timers::add(step, step.now(), call));
+        calls.job = Some(timers::add(ctx, ctx.now(), call));
     }
 }
 
 /// Deletes the planned call. The caller stores `user`.
-pub(crate) fn cancel(step: &mut Step<'_, '_>, user: &mut User) {
+pub(crate) fn cancel(ctx: &mut ApplyContext<'_, '_>, user: &mut User) {
     if let Some(job) = user.webhook.as_mut().and_then(|calls| calls.job.take()) {
-        timers::remove(step, job);
+        timers::remove(ctx, job);
     }
 }
 
 /// Continues after the job `id`, which is deleted already: with the same job `again` after a failure, or else with the next entries.
-pub(crate) fn go_on(
-    step: &mut Step<'_, '_>,
+pub(crate) fn resume(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     id: JobId,
-    again: Option<(JobId, Job)>,
+    retry: Option<(JobId, Job)>,
 ) -> Result<(), Error> {
-    let Some(mut user) = step.account(name)? else {
+    let Some(mut user) = ctx.account(name)? else {
         return Ok(());
     };
     let Some(calls) = user.webhook.as_mut().filter(|calls| calls.job == Some(id)) else {
         return Ok(());
     };
-    calls.job = again.as_ref().map(|(id, _)| *id);
-    match again {
-        Some((id, job)) => timers::put(step, id, &job),
-        None => plan(step, name, &mut user),
+    calls.job = retry.as_ref().map(|(id, _)| *id);
+    match retry {
+        Some((id, job)) => timers::put(ctx, id, &job),
+        None => schedule(ctx, name, &mut user),
     }
-    step.txn.put_user(name, user);
+    ctx.txn.put_user(name, user);
     Ok(())
 }

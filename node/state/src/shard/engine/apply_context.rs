@@ -19,11 +19,11 @@ pub(crate) const DAY_MS: u64 = 86_400_000;
 /// How far a sender's clock may be ahead of the time that clients are told.
 pub(crate) const CLOCK_AHEAD_MAX_MS: u64 = 5 * 60 * 1000;
 
-pub(crate) struct Step<'t, 's> {
+pub(crate) struct ApplyContext<'t, 's> {
     pub(crate) txn: &'t mut Txn<'s>,
     pub(crate) limits: Limits,
     /// Time, feature level and sums of the shard, written back at the end.
-    pub(crate) sums: Applied,
+    pub(crate) applied: Applied,
     /// All effects but those in the sets below.
     pub(crate) effects: Effects,
     /// The entries that the current command has caused for members of groups.
@@ -36,7 +36,7 @@ pub(crate) struct Step<'t, 's> {
     outbox: BTreeSet<ShardId>,
 }
 
-impl<'t, 's> Step<'t, 's> {
+impl<'t, 's> ApplyContext<'t, 's> {
     pub(crate) fn begin(
         shard: ShardId,
         shards: u32,
@@ -44,24 +44,24 @@ impl<'t, 's> Step<'t, 's> {
         txn: &'t mut Txn<'s>,
         batch: &Batch,
     ) -> Result<Self, Error> {
-        let mut sums: Applied = txn.hot(&Key::Applied(txn.home()))?.unwrap_or_default();
+        let mut applied: Applied = txn.hot(&Key::Applied(txn.home()))?.unwrap_or_default();
         let limits = batch.limits.unwrap_or_default();
         // A leader proposes a batch at least every ten minutes, so a day without one is an outage,
         // the age of a restored backup, or a clock that has jumped.
-        if batch.time_ms.saturating_sub(sums.time_ms) > DAY_MS {
-            sums.resumed_ms = batch.time_ms;
+        if batch.time_ms.saturating_sub(applied.time_ms) > DAY_MS {
+            applied.resumed_ms = batch.time_ms;
         }
-        sums.time_ms = sums.time_ms.max(batch.time_ms);
-        sums.ahead_ms = batch.ahead_ms;
-        sums.level = level_after(&sums, batch)?;
-        let clients_now_ms = clients_time_ms(&sums, limits.dedup_window_ms);
-        sums.first_id_day = sums
+        applied.time_ms = applied.time_ms.max(batch.time_ms);
+        applied.ahead_ms = batch.ahead_ms;
+        applied.level = level_after(&applied, batch)?;
+        let client_now_ms = client_time_ms(&applied, limits.dedup_window_ms);
+        applied.first_id_day = applied
             .first_id_day
-            .max(first_day(clients_now_ms, limits.dedup_window_ms));
+            .max(first_dedup_day(client_now_ms, limits.dedup_window_ms));
         Ok(Self {
             txn,
             limits,
-            sums,
+            applied,
             effects: Effects::default(),
             fan_out: None,
             shard,
@@ -75,11 +75,11 @@ impl<'t, 's> Step<'t, 's> {
 
     pub(crate) fn finish(self) -> Effects {
         let home = self.txn.home();
-        self.txn.put_hot(&Key::Applied(home), self.sums);
+        self.txn.put_hot(&Key::Applied(home), self.applied);
         Effects {
-            woken: parsed(self.woken),
+            woken: parse_user_ids(self.woken),
             outbox: self.outbox.into_iter().collect(),
-            trims: parsed(self.trims),
+            trims: parse_user_ids(self.trims),
             ..self.effects
         }
     }
@@ -90,13 +90,13 @@ impl<'t, 's> Step<'t, 's> {
 
     /// Shard time in milliseconds.
     pub(crate) fn now(&self) -> u64 {
-        self.sums.time_ms
+        self.applied.time_ms
     }
 
     /// The time that clients are told, in milliseconds. Clients date their messages by it, so the age of an id is
     /// measured against it.
-    pub(crate) fn clients_now(&self) -> u64 {
-        clients_time_ms(&self.sums, self.limits.dedup_window_ms)
+    pub(crate) fn client_now(&self) -> u64 {
+        client_time_ms(&self.applied, self.limits.dedup_window_ms)
     }
 
     /// Today, in days since the Unix epoch.
@@ -120,7 +120,7 @@ impl<'t, 's> Step<'t, 's> {
     }
 
     /// Stands for a user in rows of other users.
-    pub(crate) fn hash(&self, user: &str) -> UserHash {
+    pub(crate) fn user_hash(&self, user: &str) -> UserHash {
         self.secret.user_hash(user)
     }
 
@@ -132,47 +132,49 @@ impl<'t, 's> Step<'t, 's> {
     ) -> Result<Option<(User, usize)>, Error> {
         let user = self.account(name)?;
         Ok(user.and_then(|user| {
-            let at = user.devices.iter().position(|d| d.device == device)?;
-            Some((user, at))
+            let index = user.devices.iter().position(|d| d.device == device)?;
+            Some((user, index))
         }))
     }
 
     /// Reports `entries` queue entries of `bytes` each, so that the command's sender pays for them.
-    pub(crate) fn count_fan_out(&mut self, entries: usize, bytes: usize) {
+    pub(crate) fn record_fan_out(&mut self, entries: usize, bytes: usize) {
         let fan_out = self.fan_out.get_or_insert_default();
         fan_out.entries += entries as u64;
         fan_out.bytes += entries as u64 * bytes as u64;
     }
 
     pub(crate) fn wake(&mut self, user: &str) {
-        insert(&mut self.woken, user);
+        insert_user(&mut self.woken, user);
     }
 
-    pub(crate) fn will_trim(&mut self, user: &str) {
-        insert(&mut self.trims, user);
+    pub(crate) fn request_trim(&mut self, user: &str) {
+        insert_user(&mut self.trims, user);
     }
 
-    pub(crate) fn will_pump(&mut self, destination: ShardId) {
+    pub(crate) fn wake_relay(&mut self, destination: ShardId) {
         self.outbox.insert(destination);
     }
 
-    pub(crate) fn show_receipt(&mut self, user: &str, receipt: Receipt) {
+    pub(crate) fn emit_receipt(&mut self, user: &str, receipt: Receipt) {
         if let Ok(user) = UserId::parse(user) {
             self.effects.receipts.push((user, receipt));
         }
     }
 
     /// Ends the sessions of a device for this reason.
-    pub(crate) fn end_sessions(&mut self, user: &str, device: u32, reason: Code) {
+    pub(crate) fn close_sessions(&mut self, user: &str, device: u32, reason: Code) {
         if let Ok(user) = UserId::parse(user) {
-            self.effects.ended.push((user, DeviceId(device), reason));
+            self.effects
+                .closed_sessions
+                .push((user, DeviceId(device), reason));
         }
     }
 
     /// Lets all sessions of a user attach again.
-    pub(crate) fn attach_again(&mut self, user: &str) {
+    pub(crate) fn reattach(&mut self, user: &str) {
         if let Ok(user) = UserId::parse(user) {
-            self.effects.attach_again.push(user);
+            self.effects.reattach.push(user);
         }
     }
 }
@@ -182,18 +184,18 @@ impl<'t, 's> Step<'t, 's> {
 ///
 /// # Errors
 /// This program does not understand the level: a snapshot has brought newer rows, whose fields it would drop.
-pub(crate) fn level_after(sums: &Applied, batch: &Batch) -> Result<u32, Error> {
-    let (level, known) = (
-        sums.level.max(batch.feature_level),
+pub(crate) fn level_after(applied: &Applied, batch: &Batch) -> Result<u32, Error> {
+    let (level, supported) = (
+        applied.level.max(batch.feature_level),
         versions::feature_level(),
     );
-    if level <= known {
+    if level <= supported {
         return Ok(level);
     }
     Err(Error::UnknownFormat {
         what: "the state of a shard",
         version: level,
-        known,
+        known: supported,
     })
 }
 
@@ -201,19 +203,19 @@ pub(crate) fn level_after(sums: &Applied, batch: &Batch) -> Result<u32, Error> {
 /// clocks. This is `ahead_ms`, but at most half of the dedup window. A message that is dated more than a window before
 /// shard time is rejected for good, so without this bound nothing could be sent after the clocks jumped by years.
 #[must_use]
-pub fn clients_behind_ms(ahead_ms: u64, dedup_window_ms: u64) -> u64 {
+pub fn client_time_lag_ms(ahead_ms: u64, dedup_window_ms: u64) -> u64 {
     ahead_ms.min(dedup_window_ms / 2)
 }
 
 /// Subtracts a deleted row from a sum. Crash instead of diverging from other replicas: a sum below zero is a bug in the
 /// state machine.
-pub(crate) fn less(sum: u64, by: u64) -> u64 {
-    sum.checked_sub(by).expect("a deleted row was counted")
+pub(crate) fn subtract(sum: u64, amount: u64) -> u64 {
+    sum.checked_sub(amount).expect("a deleted row was counted")
 }
 
-fn clients_time_ms(sums: &Applied, dedup_window_ms: u64) -> u64 {
-    let behind_ms = clients_behind_ms(sums.ahead_ms, dedup_window_ms);
-    sums.time_ms.saturating_sub(behind_ms)
+fn client_time_ms(applied: &Applied, dedup_window_ms: u64) -> u64 {
+    let lag_ms = client_time_lag_ms(applied.ahead_ms, dedup_window_ms);
+    applied.time_ms.saturating_sub(lag_ms)
 }
 
 /// The day of a time, in days since the Unix epoch.
@@ -223,17 +225,17 @@ pub(crate) fn day(time_ms: u64) -> u32 {
 
 /// The first day whose ids must still be remembered. A sender's clock may be up to [`CLOCK_AHEAD_MAX_MS`] ahead, so a
 /// message may be dated that long after its acceptance. It may then be retried for that much longer than the window.
-fn first_day(clients_now_ms: u64, window_ms: u64) -> u32 {
+fn first_dedup_day(client_now_ms: u64, window_ms: u64) -> u32 {
     let slack = window_ms.saturating_add(CLOCK_AHEAD_MAX_MS);
-    day(clients_now_ms.saturating_sub(slack))
+    day(client_now_ms.saturating_sub(slack))
 }
 
-fn insert(users: &mut BTreeSet<String>, user: &str) {
+fn insert_user(users: &mut BTreeSet<String>, user: &str) {
     if !users.contains(user) {
         users.insert(user.to_owned());
     }
 }
 
-fn parsed(users: BTreeSet<String>) -> Vec<UserId> {
+fn parse_user_ids(users: BTreeSet<String>) -> Vec<UserId> {
     users.iter().filter_map(|u| UserId::parse(u).ok()).collect()
 }

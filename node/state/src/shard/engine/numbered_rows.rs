@@ -13,7 +13,7 @@ pub(crate) fn rows<'a, R: Message + Default>(
     numbers: Range<u64>,
     key: impl Fn(u64) -> Key<'a> + Send + 'a,
 ) -> impl Iterator<Item = Result<(u64, R), Error>> {
-    storage::numbered(read, numbers, move |number| key(number).encode()).map(|row| {
+    storage::read_numbered(read, numbers, move |number| key(number).encode()).map(|row| {
         let (bytes, value) = row?;
         let key = Key::decode(Column::State, &bytes)?;
         let number = match key {
@@ -21,9 +21,9 @@ pub(crate) fn rows<'a, R: Message + Default>(
             | Key::Receipt(_, _, number)
             | Key::Outbox(_, _, number)
             | Key::Member(_, _, number)
-            | Key::GroupTicks(_, _, number) => number,
+            | Key::GroupReceipts(_, _, number) => number,
             _ => 0,
         };
-        Ok((number, value::decode(key.what(), &bytes, value)?))
+        Ok((number, value::decode(key.kind_name(), &bytes, value)?))
     })
 }

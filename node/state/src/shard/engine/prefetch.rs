@@ -2,32 +2,32 @@
 //! result is the same without it.
 
 use roost_base::auth::ClusterSecret;
-use roost_base::types::{UserId, check_message_id};
+use roost_base::types::{UserId, validate_message_id};
 use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{Ack, Batch, Inbound, Send, Sender, User};
 
-use super::apply_context::Step;
+use super::apply_context::ApplyContext;
 use super::outbox::is_watermark;
 use crate::shard::queue::dedup::PairId;
 use crate::storage::keys::{Home, Key};
-use crate::storage::{Error, LOOKED_UP_MAX};
+use crate::storage::{Error, POINT_LOOKUPS_MAX};
 
 /// Entries are read with their bodies, so they are read ahead only from queues of at most this many bytes.
 const QUEUE_BYTES_MAX: u64 = 16 * 1024;
 /// The most bytes that are read ahead from all queues together.
-const BODIES_MAX: u64 = 2 * 1024 * 1024;
+const TOTAL_BYTES_MAX: u64 = 2 * 1024 * 1024;
 /// Ids are looked up in this many of a conversation's newest parts.
-const PARTS_MAX: usize = 8;
+const SEGMENTS_MAX: usize = 8;
 
 /// First reads the rows that the commands name, then the rows that those refer to.
-pub(crate) fn fetch(step: &mut Step<'_, '_>, batch: &Batch) -> Result<(), Error> {
-    let home = step.home();
-    step.txn.forget_fetched();
+pub(crate) fn fetch(ctx: &mut ApplyContext<'_, '_>, batch: &Batch) -> Result<(), Error> {
+    let home = ctx.home();
+    ctx.txn.clear_fetched();
     let commands = batch.commands.iter().filter_map(|c| c.command.as_ref());
-    let secret = step.secret;
+    let secret = ctx.secret;
     let pair_of = |command: &Kind| match command {
-        Kind::Send(send) => pair(secret, send),
+        Kind::Send(send) => pair_id(secret, send),
         _ => None,
     };
     let commands: Vec<_> = commands
@@ -40,38 +40,42 @@ pub(crate) fn fetch(step: &mut Step<'_, '_>, batch: &Batch) -> Result<(), Error>
                 let pair = pair.iter();
                 keys.extend(pair.flat_map(|pair| [Key::User(home, &send.to), pair.key(home)]));
             }
-            Kind::Ack(ack) => keys.extend(user(home, &ack.user)),
-            Kind::Inbound(inbound) => owed(step, inbound, &mut keys),
+            Kind::Ack(ack) => keys.extend(user_key(home, &ack.user)),
+            Kind::Inbound(inbound) => collect_inbound_keys(ctx, inbound, &mut keys),
             _ => {}
         }
     }
-    step.txn.fetch(keys.drain(..))?;
-    let mut room = BODIES_MAX;
+    ctx.txn.fetch(keys.drain(..))?;
+    let mut budget = TOTAL_BYTES_MAX;
     for (command, pair) in &commands {
         match command {
-            Kind::Send(send) => ids(step, send, *pair, &mut keys)?,
-            Kind::Ack(ack) => entries(step, ack, &mut room, &mut keys)?,
+            Kind::Send(send) => collect_dedup_keys(ctx, send, *pair, &mut keys)?,
+            Kind::Ack(ack) => collect_entry_keys(ctx, ack, &mut budget, &mut keys)?,
             _ => {}
         }
     }
-    step.txn.fetch(keys.into_iter())
+    ctx.txn.fetch(keys.into_iter())
 }
 
 /// `None` for a malformed user id: it has no rows, and it may not be part of a key.
-fn user(home: Home, name: &str) -> Option<Key<'_>> {
+fn user_key(home: Home, name: &str) -> Option<Key<'_>> {
     UserId::is_valid(name).then_some(Key::User(home, name))
 }
 
-fn pair(secret: &ClusterSecret, send: &Send) -> Option<PairId> {
+fn pair_id(secret: &ClusterSecret, send: &Send) -> Option<PairId> {
     let are_valid = UserId::is_valid(&send.from) && UserId::is_valid(&send.to);
     are_valid.then(|| PairId::new(secret, &send.to, &send.from, send.device))
 }
 
 /// The rows of users that get receipts or copies, and the index rows of their earlier receipts.
-fn owed<'k>(step: &Step<'_, '_>, inbound: &'k Inbound, keys: &mut Vec<Key<'k>>) {
-    let home = step.home();
+fn collect_inbound_keys<'k>(
+    ctx: &ApplyContext<'_, '_>,
+    inbound: &'k Inbound,
+    keys: &mut Vec<Key<'k>>,
+) {
+    let home = ctx.home();
     for item in inbound.items.iter().filter_map(|row| row.item.as_ref()) {
-        keys.extend(user(home, &item.to));
+        keys.extend(user_key(home, &item.to));
         if let Some(Content::GroupMessage(message)) = &item.content {
             let group = message.envelope.as_ref().map_or("", |it| &it.group);
             let names = message.to.iter().map(|member| &member.user[..]);
@@ -85,56 +89,56 @@ fn owed<'k>(step: &Step<'_, '_>, inbound: &'k Inbound, keys: &mut Vec<Key<'k>>) 
         };
         let are_valid = UserId::is_valid(&item.to) && UserId::is_valid(&receipt.peer);
         if are_valid && is_watermark(receipt) {
-            let peer = step.hash(&receipt.peer);
+            let peer = ctx.user_hash(&receipt.peer);
             keys.push(Key::ReceiptIndex(home, &item.to, peer, receipt.status()));
         }
     }
 }
 
 /// The rows of the message ids, one for each part in which the conversation has ids.
-fn ids<'k>(
-    step: &mut Step<'_, '_>,
+fn collect_dedup_keys<'k>(
+    ctx: &mut ApplyContext<'_, '_>,
     send: &'k Send,
     pair: Option<PairId>,
     keys: &mut Vec<Key<'k>>,
 ) -> Result<(), Error> {
-    let home = step.home();
+    let home = ctx.home();
     let Some(pair) = pair else {
         return Ok(());
     };
-    let sender: Option<&Sender> = step.txn.look(&pair.key(home))?;
-    let parts = sender.into_iter().flat_map(|sender| &sender.segments);
-    for &part in parts.rev().take(PARTS_MAX) {
+    let sender: Option<&Sender> = ctx.txn.hot_ref(&pair.key(home))?;
+    let segments = sender.into_iter().flat_map(|sender| &sender.segments);
+    for &segment in segments.rev().take(SEGMENTS_MAX) {
         let ids = send.items.iter().map(|item| &item.id);
-        let ids = ids.filter(|id| check_message_id(id).is_ok());
-        keys.extend(ids.map(|id| pair.id_key(home, part, id)));
+        let ids = ids.filter(|id| validate_message_id(id).is_ok());
+        keys.extend(ids.map(|id| pair.id_key(home, segment, id)));
     }
     Ok(())
 }
 
 /// The entries that an acknowledgement may delete.
-fn entries<'k>(
-    step: &mut Step<'_, '_>,
+fn collect_entry_keys<'k>(
+    ctx: &mut ApplyContext<'_, '_>,
     ack: &'k Ack,
-    room: &mut u64,
+    budget: &mut u64,
     keys: &mut Vec<Key<'k>>,
 ) -> Result<(), Error> {
-    let home = step.home();
-    let Some(key) = user(home, &ack.user) else {
+    let home = ctx.home();
+    let Some(key) = user_key(home, &ack.user) else {
         return Ok(());
     };
-    let Some(user): Option<&User> = step.txn.look(&key)? else {
+    let Some(user): Option<&User> = ctx.txn.hot_ref(&key)? else {
         return Ok(());
     };
     let Some(device) = user.devices.iter().find(|d| d.device == ack.device) else {
         return Ok(());
     };
-    let acknowledged = ack.cursor.map_or(0, |cursor| cursor.seq);
+    let acked_seq = ack.cursor.map_or(0, |cursor| cursor.seq);
     let first = device.cursor_seq.max(user.trimmed_seq) + 1;
-    let seqs = first..acknowledged.min(user.next_seq).saturating_add(1);
+    let seqs = first..acked_seq.min(user.next_seq).saturating_add(1);
     let count = seqs.end.saturating_sub(seqs.start);
-    if user.bytes <= QUEUE_BYTES_MAX.min(*room) && count <= LOOKED_UP_MAX {
-        *room -= user.bytes;
+    if user.bytes <= QUEUE_BYTES_MAX.min(*budget) && count <= POINT_LOOKUPS_MAX {
+        *budget -= user.bytes;
         keys.extend(seqs.map(|seq| Key::Entry(home, &ack.user, seq)));
     }
     Ok(())

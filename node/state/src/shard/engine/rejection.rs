@@ -31,11 +31,11 @@ pub(crate) fn retry_later(code: Code, message: &str) -> Error {
 
 /// Rejects a whole command, which has changed nothing.
 pub(crate) fn rejected(code: Code, message: &str) -> Outcome {
-    rejected_for(rejection(code, message))
+    rejected_with(rejection(code, message))
 }
 
 /// As [`rejected`], for an error that says more than its code and message.
-pub(crate) fn rejected_for(error: Error) -> Outcome {
+pub(crate) fn rejected_with(error: Error) -> Outcome {
     Outcome::from(outcome::Outcome::Rejected(error))
 }
 

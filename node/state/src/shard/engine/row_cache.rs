@@ -17,7 +17,7 @@ use crate::storage::value;
 
 /// All decoded rows, in one table for each kind.
 #[derive(Debug, Default)]
-pub struct KnownRows {
+pub struct RowCache {
     applied: RowTable<Applied>,
     users: RowTable<User>,
     senders: RowTable<Sender>,
@@ -29,7 +29,7 @@ pub struct KnownRows {
 /// A row that is kept decoded while batches are applied, and between them.
 pub trait HotRow: Message + Default + Clone + Sized {
     #[doc(hidden)]
-    fn table(known: &mut KnownRows) -> &mut RowTable<Self>;
+    fn table(known: &mut RowCache) -> &mut RowTable<Self>;
 }
 
 /// The most bytes that a table keeps between two transactions, measured as the rows are stored. A larger table is
@@ -40,17 +40,17 @@ pub(crate) const TABLE_BYTES_MAX: usize = 256 * 1024;
 #[derive(Debug, Default)]
 pub struct RowTable<R> {
     /// Keys are long and are looked up several times per command, so the hasher must be fast.
-    rows: IndexMap<Bytes, KnownRow<R>, RandomState>,
+    rows: IndexMap<Bytes, CachedRow<R>, RandomState>,
     /// The indexes of changed rows that are not encoded yet.
-    changed: Vec<usize>,
+    dirty: Vec<usize>,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct KnownRow<R> {
+struct CachedRow<R> {
     /// `None` means that the row does not exist.
     row: Option<R>,
-    changed: bool,
+    is_dirty: bool,
     /// The size of key and value as they are stored.
     bytes: usize,
 }
@@ -58,22 +58,22 @@ struct KnownRow<R> {
 /// The index of a row in its table, valid until the transaction ends.
 #[derive(Debug)]
 pub struct RowIndex<R> {
-    at: usize,
+    index: usize,
     exists: bool,
-    of: PhantomData<R>,
+    marker: PhantomData<R>,
 }
 
 macro_rules! tables {
     ($($row:ident => $table:ident),*) => {
         $(
             impl HotRow for $row {
-                fn table(known: &mut KnownRows) -> &mut RowTable<Self> {
+                fn table(known: &mut RowCache) -> &mut RowTable<Self> {
                     &mut known.$table
                 }
             }
         )*
 
-        impl KnownRows {
+        impl RowCache {
             /// The size of all kept rows as they are stored. Between two batches it is at most `TABLE_BYTES_MAX` for
             /// each of the six kinds.
             #[must_use]
@@ -82,9 +82,9 @@ macro_rules! tables {
             }
 
             /// Whether a row is known to exist or not to exist. Always false for kinds that are not kept.
-            pub(crate) fn has(&self, key: &Key<'_>, bytes: &[u8]) -> bool {
+            pub(crate) fn contains(&self, key: &Key<'_>, bytes: &[u8]) -> bool {
                 match key {
-                    $(Key::$row(..) => self.$table.has(bytes),)*
+                    $(Key::$row(..) => self.$table.contains(bytes),)*
                     _ => false,
                 }
             }
@@ -112,7 +112,7 @@ tables!(
 
 impl<R: HotRow> RowTable<R> {
     /// Whether a row is known to exist or not to exist.
-    pub(crate) fn has(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.rows.contains_key(key)
     }
 
@@ -122,66 +122,66 @@ impl<R: HotRow> RowTable<R> {
     }
 
     /// Adds the result of a read from the store.
-    pub(crate) fn learn(&mut self, key: Bytes, row: Option<R>) {
+    pub(crate) fn insert_clean(&mut self, key: Bytes, row: Option<R>) {
         let bytes = key.len() + row.as_ref().map_or(0, Message::encoded_len);
         self.bytes += bytes;
-        let known = KnownRow {
+        let cached = CachedRow {
             row,
-            changed: false,
+            is_dirty: false,
             bytes,
         };
-        self.rows.insert(key, known);
+        self.rows.insert(key, cached);
     }
 
     /// Takes a known row out, to change it without a copy. Until it is put back the row counts as not existing, so it
     /// must not be looked up or [written](Self::write) in between.
     pub(crate) fn take(&mut self, key: &[u8]) -> (RowIndex<R>, Option<R>) {
-        let known = self.rows.get_full_mut(key);
-        let (at, _, known) = known.expect("a row is read before it is taken");
-        let row = known.row.take();
-        let place = RowIndex {
-            at,
+        let cached = self.rows.get_full_mut(key);
+        let (index, _, cached) = cached.expect("a row is read before it is taken");
+        let row = cached.row.take();
+        let slot = RowIndex {
+            index,
             exists: row.is_some(),
-            of: PhantomData,
+            marker: PhantomData,
         };
-        (place, row)
+        (slot, row)
     }
 
     /// Puts back a row that was taken, changed or not. A row that did not exist and has not changed still does not
     /// exist.
-    pub(crate) fn put_back(&mut self, place: RowIndex<R>, row: R, has_changed: bool) {
-        let known = &mut self.rows[place.at];
-        known.row = (place.exists || has_changed).then_some(row);
-        if has_changed && !known.changed {
-            known.changed = true;
-            self.changed.push(place.at);
+    pub(crate) fn put_back(&mut self, slot: RowIndex<R>, row: R, has_changed: bool) {
+        let cached = &mut self.rows[slot.index];
+        cached.row = (slot.exists || has_changed).then_some(row);
+        if has_changed && !cached.is_dirty {
+            cached.is_dirty = true;
+            self.dirty.push(slot.index);
         }
     }
 
     pub(crate) fn set(&mut self, key: &[u8], row: Option<R>) {
-        let place = match self.rows.get_index_of(key) {
-            Some(place) => place,
+        let slot = match self.rows.get_index_of(key) {
+            Some(slot) => slot,
             None => {
-                self.learn(Bytes::copy_from_slice(key), None);
+                self.insert_clean(Bytes::copy_from_slice(key), None);
                 self.rows.len() - 1
             }
         };
-        let known = &mut self.rows[place];
-        known.row = row;
-        if !known.changed {
-            known.changed = true;
-            self.changed.push(place);
+        let cached = &mut self.rows[slot];
+        cached.row = row;
+        if !cached.is_dirty {
+            cached.is_dirty = true;
+            self.dirty.push(slot);
         }
     }
 
     fn write(&mut self, put: &mut impl FnMut(&Bytes, Option<Bytes>)) {
-        for place in self.changed.drain(..) {
-            let (key, known) = self.rows.get_index_mut(place).expect("rows stay in place");
-            known.changed = false;
-            let value = known.row.as_ref().map(|row| value::encode(key, row));
-            self.bytes -= known.bytes;
-            known.bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
-            self.bytes += known.bytes;
+        for slot in self.dirty.drain(..) {
+            let (key, cached) = self.rows.get_index_mut(slot).expect("rows stay in place");
+            cached.is_dirty = false;
+            let value = cached.row.as_ref().map(|row| value::encode(key, row));
+            self.bytes -= cached.bytes;
+            cached.bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
+            self.bytes += cached.bytes;
             put(key, value);
         }
     }

@@ -7,7 +7,7 @@ use roost_proto::storage::command::Command as Kind;
 use roost_proto::storage::{Batch, Command, Outcome};
 use roost_proto::v1::Code;
 
-use super::apply_context::Step;
+use super::apply_context::ApplyContext;
 use super::effects::Effects;
 use super::rejection::{done, rejected};
 use super::txn::Txn;
@@ -45,7 +45,7 @@ pub trait Machine: Send + Sync + 'static {
     ) -> Result<Option<String>, Error>;
 
     /// Whether every node applies entries at once and acts on the effects. Otherwise only the leader does.
-    fn is_watched_everywhere(&self) -> bool {
+    fn has_effects_on_all_replicas(&self) -> bool {
         false
     }
 }
@@ -72,15 +72,15 @@ pub struct UserShard {
 
 impl Machine for UserShard {
     fn apply(&self, txn: &mut Txn<'_>, batch: &Batch) -> Result<BatchOutcome, Error> {
-        let mut step = Step::begin(self.shard, self.shards, &self.secret, txn, batch)?;
-        prefetch::fetch(&mut step, batch)?;
+        let mut ctx = ApplyContext::begin(self.shard, self.shards, &self.secret, txn, batch)?;
+        prefetch::fetch(&mut ctx, batch)?;
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         for command in &batch.commands {
-            let mut outcome = dispatch(&mut step, command)?;
-            outcome.fan_out = step.fan_out.take();
+            let mut outcome = dispatch(&mut ctx, command)?;
+            outcome.fan_out = ctx.fan_out.take();
             outcomes.push(outcome);
         }
-        let effects = step.finish();
+        let effects = ctx.finish();
         Ok(BatchOutcome { outcomes, effects })
     }
 
@@ -90,59 +90,59 @@ impl Machine for UserShard {
         leap: Leap,
         after: Option<&str>,
     ) -> Result<Option<String>, Error> {
-        renumber::step(txn, self.shards, leap, after)
+        renumber::renumber_batch(txn, self.shards, leap, after)
     }
 }
 
-fn dispatch(step: &mut Step<'_, '_>, command: &Command) -> Result<Outcome, Error> {
+fn dispatch(ctx: &mut ApplyContext<'_, '_>, command: &Command) -> Result<Outcome, Error> {
     let Some(command) = &command.command else {
         return Ok(rejected(Code::Internal, "an empty command"));
     };
     let subject = admission::command(command).subject;
-    if subject.is_some_and(|user| !step.owns(user)) {
+    if subject.is_some_and(|user| !ctx.owns(user)) {
         return Ok(rejected(
             Code::Invalid,
             "the user id is malformed or belongs to another shard",
         ));
     }
     match command {
-        Kind::Send(send) => accept::send(step, send),
-        Kind::Ack(ack) => acks::ack(step, ack),
-        Kind::Read(read) => sent_copies::read(step, read),
-        Kind::ReceiptAck(ack) => receipts::ack(step, ack),
-        Kind::AddDevice(add) => devices::add(step, add),
-        Kind::RemoveDevice(remove) => devices::remove(step, remove),
-        Kind::RemoveAccount(remove) => lifecycle::remove_account(step, remove),
-        Kind::Expire(expire) => expiry::expire(step, expire),
-        Kind::Trim(trim) => lifecycle::trim(step, trim),
-        Kind::Inbound(inbound) => outbox_inbound::take(step, inbound),
-        Kind::OutboxTrim(trim) => outbox::trim(step, trim),
-        Kind::SweepIds(_) => dedup_sweep::sweep(step),
-        Kind::RequestPin(request) => sign_up::request_pin(step, request),
-        Kind::ReserveSms(take) => Ok(sms_budget::take_text(step, take)),
-        Kind::LookUp(up) => lookup_budget::look_up(step, up),
-        Kind::Register(register) => sign_up::register(step, register),
-        Kind::CreateLink(link) => settings::create_link(step, link),
-        Kind::RenameDevice(rename) => devices::rename(step, rename),
-        Kind::TouchDevice(see) => devices::see(step, see),
-        Kind::SetBlocked(set) => settings::set_blocked(step, set),
-        Kind::SetLock(set) => settings::set_lock(step, set),
-        Kind::Suspend(suspend) => settings::suspend(step, suspend),
-        Kind::RunJob(run) => timer_jobs::run(step, run),
-        Kind::FinishJob(finish) => timer_jobs::finish(step, finish),
-        Kind::SetContact(set) => contacts::set(step, set),
-        Kind::Subscribe(subscribe) => contacts::subscribe(step, subscribe),
-        Kind::SetProfile(set) => contacts::set_profile(step, set),
-        Kind::Publish(publish) => pubsub::publish(step, publish),
-        Kind::Retract(retract) => pubsub::retract(step, retract),
-        Kind::ChangeGroup(change) => management::change(step, change),
-        Kind::SetPush(set) => push_targets::set(step, set),
-        Kind::WakeDevices(wake) => push_targets::plan(step, wake),
-        Kind::ChangeMedia(change) => media::change(step, change),
-        Kind::AddAppUser(add) => app_users::add(step, add),
-        Kind::ChangeService(change) => service_accounts::change(step, change),
+        Kind::Send(send) => accept::send(ctx, send),
+        Kind::Ack(ack) => acks::ack(ctx, ack),
+        Kind::Read(read) => sent_copies::mark_read(ctx, read),
+        Kind::ReceiptAck(ack) => receipts::ack(ctx, ack),
+        Kind::AddDevice(add) => devices::add(ctx, add),
+        Kind::RemoveDevice(remove) => devices::remove(ctx, remove),
+        Kind::RemoveAccount(remove) => lifecycle::remove_account(ctx, remove),
+        Kind::Expire(expire) => expiry::expire(ctx, expire),
+        Kind::Trim(trim) => lifecycle::trim(ctx, trim),
+        Kind::Inbound(inbound) => outbox_inbound::apply(ctx, inbound),
+        Kind::OutboxTrim(trim) => outbox::trim(ctx, trim),
+        Kind::SweepIds(_) => dedup_sweep::sweep(ctx),
+        Kind::RequestPin(request) => sign_up::request_pin(ctx, request),
+        Kind::ReserveSms(reserve) => Ok(sms_budget::reserve_sms(ctx, reserve)),
+        Kind::LookUp(lookup) => lookup_budget::look_up(ctx, lookup),
+        Kind::Register(register) => sign_up::register(ctx, register),
+        Kind::CreateLink(link) => settings::create_link(ctx, link),
+        Kind::RenameDevice(rename) => devices::rename(ctx, rename),
+        Kind::TouchDevice(touch) => devices::touch(ctx, touch),
+        Kind::SetBlocked(set) => settings::set_blocked(ctx, set),
+        Kind::SetLock(set) => settings::set_lock(ctx, set),
+        Kind::Suspend(suspend) => settings::suspend(ctx, suspend),
+        Kind::RunJob(run) => timer_jobs::run(ctx, run),
+        Kind::FinishJob(finish) => timer_jobs::finish(ctx, finish),
+        Kind::SetContact(set) => contacts::set(ctx, set),
+        Kind::Subscribe(subscribe) => contacts::subscribe(ctx, subscribe),
+        Kind::SetProfile(set) => contacts::set_profile(ctx, set),
+        Kind::Publish(publish) => pubsub::publish(ctx, publish),
+        Kind::Retract(retract) => pubsub::retract(ctx, retract),
+        Kind::ChangeGroup(change) => management::change(ctx, change),
+        Kind::SetPush(set) => push_targets::set(ctx, set),
+        Kind::WakeDevices(wake) => push_targets::schedule(ctx, wake),
+        Kind::ChangeMedia(change) => media::change(ctx, change),
+        Kind::AddAppUser(add) => app_users::add(ctx, add),
+        Kind::ChangeService(change) => service_accounts::change(ctx, change),
         Kind::CheckConsistency(_) => {
-            step.effects.freezes = true;
+            ctx.effects.checks_consistency = true;
             Ok(done(false))
         }
         Kind::Bootstrap(_)

@@ -6,7 +6,7 @@
 use roost_proto::storage::{FinishJob, Job, JobId, Outcome, RunJob, job};
 use roost_proto::v1::Code;
 
-use super::apply_context::Step;
+use super::apply_context::ApplyContext;
 use super::rejection::{done, rejected};
 use super::timers;
 use super::timers::{expires_ms, is_external};
@@ -19,24 +19,24 @@ use crate::storage::Error;
 const RUN_STEP_JOBS_MAX: usize = 16;
 
 /// Does due jobs that change only this shard.
-pub(crate) fn run(step: &mut Step<'_, '_>, run: &RunJob) -> Result<Outcome, Error> {
-    let (mut count, now) = (0, step.now());
+pub(crate) fn run(ctx: &mut ApplyContext<'_, '_>, run: &RunJob) -> Result<Outcome, Error> {
+    let (mut count, now) = (0, ctx.now());
     // A job can make an external one before it useless. Repeating the command must find nothing to
     // do.
     loop {
         let before = count;
         for &id in run.jobs.iter().filter(|id| id.due_ms <= now) {
-            let Some(job) = timers::get(step, id)? else {
+            let Some(job) = timers::get(ctx, id)? else {
                 continue;
             };
-            if is_external(id, &job, now, |name| step.txn.user(name))? {
+            if is_external(id, &job, now, |name| ctx.txn.user(name))? {
                 continue;
             }
             if count == RUN_STEP_JOBS_MAX {
                 return Ok(done(true));
             }
             count += 1;
-            run_one(step, id, &job)?;
+            run_one(ctx, id, &job)?;
         }
         if count == before {
             return Ok(done(false));
@@ -44,34 +44,34 @@ pub(crate) fn run(step: &mut Step<'_, '_>, run: &RunJob) -> Result<Outcome, Erro
     }
 }
 
-fn run_one(step: &mut Step<'_, '_>, id: JobId, job: &Job) -> Result<(), Error> {
-    timers::remove(step, id);
+fn run_one(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) -> Result<(), Error> {
+    timers::remove(ctx, id);
     match &job.job {
-        Some(job::Job::ExpireSignUp(user)) => sign_up::forget(step, user),
-        Some(job::Job::CheckDevices(user)) => devices::remove_idle(step, user),
-        Some(job::Job::Wake(wake)) => push_targets::give_up(step, id, wake),
-        Some(job::Job::MaintainGroup(group)) => management::tend(step, group),
-        Some(job::Job::ExpireFiles(user)) => media::end(step, user),
-        Some(job::Job::CallWebhook(service)) => webhooks::go_on(step, service, id, None),
-        Some(job::Job::Reconcile(scan)) => reconcile::run(step, id, scan),
+        Some(job::Job::ExpireSignUp(user)) => sign_up::expire(ctx, user),
+        Some(job::Job::CheckDevices(user)) => devices::remove_idle(ctx, user),
+        Some(job::Job::Wake(wake)) => push_targets::abandon(ctx, id, wake),
+        Some(job::Job::MaintainGroup(group)) => management::run_maintenance(ctx, group),
+        Some(job::Job::ExpireFiles(user)) => media::expire_files(ctx, user),
+        Some(job::Job::CallWebhook(service)) => webhooks::resume(ctx, service, id, None),
+        Some(job::Job::Reconcile(scan)) => reconcile::run(ctx, id, scan),
         Some(job::Job::SendPin(_)) | None => Ok(()),
     }
 }
 
 /// Deletes an external job that is done, or plans its next attempt, unless the job expires before it.
-pub(crate) fn finish(step: &mut Step<'_, '_>, finish: &FinishJob) -> Result<Outcome, Error> {
+pub(crate) fn finish(ctx: &mut ApplyContext<'_, '_>, finish: &FinishJob) -> Result<Outcome, Error> {
     let id = finish.job.unwrap_or_default();
-    let Some(job) = timers::get(step, id)? else {
+    let Some(job) = timers::get(ctx, id)? else {
         return Ok(done(false));
     };
     let Some(expires_ms) = expires_ms(&job) else {
         return Ok(rejected(Code::Invalid, "not an external job"));
     };
-    timers::remove(step, id);
+    timers::remove(ctx, id);
     // The new time is always another one, so that repeating this command changes nothing.
-    let earliest_ms = step.now().max(id.due_ms.saturating_add(1));
+    let earliest_ms = ctx.now().max(id.due_ms.saturating_add(1));
     let due_ms = finish.retry_at_ms.max(earliest_ms);
-    let again = JobId { due_ms, ..id };
+    let retry_id = JobId { due_ms, ..id };
     let is_done = finish.retry_at_ms == 0;
     let next = Job {
         failures: job.failures.saturating_add(1),
@@ -79,18 +79,16 @@ pub(crate) fn finish(step: &mut Step<'_, '_>, finish: &FinishJob) -> Result<Outc
     };
     match &job.job {
         Some(job::Job::Wake(wake)) if finish.token_is_invalid => {
-            push_targets::forget_token(step, wake)?
+            push_targets::remove_token(ctx, wake)?
         }
-        Some(job::Job::Wake(wake)) if is_done => push_targets::repeat(step, id, wake)?,
-        Some(job::Job::Wake(wake)) if due_ms >= expires_ms => {
-            push_targets::give_up(step, id, wake)?
-        }
-        Some(job::Job::Wake(wake)) => push_targets::put(step, id, again, wake, next)?,
+        Some(job::Job::Wake(wake)) if is_done => push_targets::schedule_repeat(ctx, id, wake)?,
+        Some(job::Job::Wake(wake)) if due_ms >= expires_ms => push_targets::abandon(ctx, id, wake)?,
+        Some(job::Job::Wake(wake)) => push_targets::reschedule(ctx, id, retry_id, wake, next)?,
         Some(job::Job::CallWebhook(service)) => {
-            webhooks::go_on(step, service, id, (!is_done).then_some((again, next)))?;
+            webhooks::resume(ctx, service, id, (!is_done).then_some((retry_id, next)))?;
         }
         _ if is_done || due_ms >= expires_ms => {}
-        _ => timers::put(step, again, &next),
+        _ => timers::put(ctx, retry_id, &next),
     }
     Ok(done(false))
 }

@@ -2,19 +2,19 @@
 
 use roost_proto::storage::{Job, JobId, User, job};
 
-use super::apply_context::Step;
+use super::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// How long a PIN can be entered after its request. After that time it is not sent any more, either.
-pub const PIN_VALID_MS: u64 = 10 * 60 * 1000;
+pub const PIN_TTL_MS: u64 = 10 * 60 * 1000;
 
 /// Adds a job. `due_ms` is in shard time.
-pub(crate) fn add(step: &mut Step<'_, '_>, due_ms: u64, work: job::Job) -> JobId {
-    let number = step.sums.next_job;
-    step.sums.next_job += 1;
+pub(crate) fn add(ctx: &mut ApplyContext<'_, '_>, due_ms: u64, work: job::Job) -> JobId {
+    let number = ctx.applied.next_job;
+    ctx.applied.next_job += 1;
     let id = JobId { due_ms, number };
-    step.effects.has_external_job |= matches!(
+    ctx.effects.has_external_job |= matches!(
         work,
         job::Job::SendPin(_) | job::Job::Wake(_) | job::Job::CallWebhook(_)
     );
@@ -22,35 +22,40 @@ pub(crate) fn add(step: &mut Step<'_, '_>, due_ms: u64, work: job::Job) -> JobId
         failures: 0,
         job: Some(work),
     };
-    put(step, id, &job);
+    put(ctx, id, &job);
     id
 }
 
 /// The job with this id, if it is not done yet.
-pub(crate) fn get(step: &Step<'_, '_>, id: JobId) -> Result<Option<Job>, Error> {
-    step.txn.row(&Key::Job(step.home(), id.due_ms, id.number))
+pub(crate) fn get(ctx: &ApplyContext<'_, '_>, id: JobId) -> Result<Option<Job>, Error> {
+    ctx.txn.row(&Key::Job(ctx.home(), id.due_ms, id.number))
 }
 
-pub(crate) fn put(step: &mut Step<'_, '_>, id: JobId, job: &Job) {
-    let key = Key::Job(step.home(), id.due_ms, id.number);
-    step.txn.put_row(&key, job);
+pub(crate) fn put(ctx: &mut ApplyContext<'_, '_>, id: JobId, job: &Job) {
+    let key = Key::Job(ctx.home(), id.due_ms, id.number);
+    ctx.txn.put_row(&key, job);
 }
 
-pub(crate) fn remove(step: &mut Step<'_, '_>, id: JobId) {
-    let key = Key::Job(step.home(), id.due_ms, id.number);
-    step.txn.delete_row(&key);
+pub(crate) fn remove(ctx: &mut ApplyContext<'_, '_>, id: JobId) {
+    let key = Key::Job(ctx.home(), id.due_ms, id.number);
+    ctx.txn.delete_row(&key);
 }
 
 /// Plans to look after a group at this time, unless that is planned for earlier. The caller stores `user`, the group's row.
-pub(crate) fn tend_by(step: &mut Step<'_, '_>, group: &str, user: &mut User, due_ms: u64) {
+pub(crate) fn schedule_group_maintenance(
+    ctx: &mut ApplyContext<'_, '_>,
+    group: &str,
+    user: &mut User,
+    due_ms: u64,
+) {
     if user.group_job.is_some_and(|job| job.due_ms <= due_ms) {
         return;
     }
     if let Some(later) = user.group_job {
-        remove(step, later);
+        remove(ctx, later);
     }
     let job = job::Job::MaintainGroup(group.to_owned());
-    user.group_job = Some(add(step, due_ms, job));
+    user.group_job = Some(add(ctx, due_ms, job));
 }
 
 /// Whether a worker outside the shard must do this job. `RunJob` does the others: all internal jobs, and external ones that are
@@ -73,13 +78,15 @@ pub fn is_external(
             let mut devices = user.iter().flat_map(|user| &user.devices);
             Ok(devices.any(|device| device.wake_job == Some(id)))
         }
-        Some(job::Job::CallWebhook(service)) => Ok(user(service)?.as_ref().is_some_and(needs_call)),
+        Some(job::Job::CallWebhook(service)) => {
+            Ok(user(service)?.as_ref().is_some_and(has_pending_webhook))
+        }
         _ => Ok(true),
     }
 }
 
 /// Whether entries wait for the webhook of this service.
-pub(crate) fn needs_call(user: &User) -> bool {
+pub(crate) fn has_pending_webhook(user: &User) -> bool {
     user.webhook.as_ref().is_some_and(|calls| {
         let mut devices = user.devices.iter();
         let device = devices.find(|device| device.device == calls.device);
@@ -91,7 +98,7 @@ pub(crate) fn needs_call(user: &User) -> bool {
 #[must_use]
 pub fn expires_ms(job: &Job) -> Option<u64> {
     match &job.job {
-        Some(job::Job::SendPin(pin)) => Some(valid_until_ms(pin.requested_ms)),
+        Some(job::Job::SendPin(pin)) => Some(pin_expires_ms(pin.requested_ms)),
         Some(job::Job::Wake(wake)) => Some(wake.expires_ms),
         Some(job::Job::CallWebhook(_)) => Some(u64::MAX),
         _ => None,
@@ -99,6 +106,6 @@ pub fn expires_ms(job: &Job) -> Option<u64> {
 }
 
 /// The end of a PIN's validity.
-pub(crate) fn valid_until_ms(requested_ms: u64) -> u64 {
-    requested_ms.saturating_add(PIN_VALID_MS)
+pub(crate) fn pin_expires_ms(requested_ms: u64) -> u64 {
+    requested_ms.saturating_add(PIN_TTL_MS)
 }

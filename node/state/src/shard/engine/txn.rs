@@ -12,13 +12,13 @@ use foldhash::fast::RandomState;
 use prost::Message;
 use roost_proto::storage::User;
 
-use super::row_cache::{HotRow, KnownRows, RowIndex};
+use super::row_cache::{HotRow, RowCache, RowIndex};
 use crate::storage::keys::{Home, Key};
 use crate::storage::{self, Column, Op, Read, Rows, value};
 
 /// The new state of a row.
 #[derive(Default)]
-struct Change {
+struct PendingWrite {
     /// `None` if the row is deleted.
     value: Option<Bytes>,
     /// The store does not have this row. If the row is deleted again, nothing needs to be written.
@@ -33,30 +33,30 @@ pub struct Txn<'a> {
     store: &'a dyn Read,
     home: Home,
     /// Deleted ranges. These deletions come before everything in `written`.
-    dropped: Vec<Range<Bytes>>,
-    written: BTreeMap<Bytes, Change>,
+    deleted_ranges: Vec<Range<Bytes>>,
+    written: BTreeMap<Bytes, PendingWrite>,
     /// Rows that [`Txn::fetch`] has read ahead, as the store has them.
     fetched: HashMap<Bytes, Option<Bytes>, RandomState>,
-    known: KnownRows,
+    cache: RowCache,
 }
 
 impl<'a> Txn<'a> {
     /// A view of a replica's state.
     #[must_use]
     pub fn new(store: &'a dyn Read, home: Home) -> Self {
-        Self::with_known(store, home, KnownRows::default())
+        Self::with_cache(store, home, RowCache::default())
     }
 
     /// As [`Txn::new`], with the decoded rows that the last transaction has left.
     #[must_use]
-    pub fn with_known(store: &'a dyn Read, home: Home, known: KnownRows) -> Self {
+    pub fn with_cache(store: &'a dyn Read, home: Home, cache: RowCache) -> Self {
         Self {
             store,
             home,
-            dropped: Vec::new(),
+            deleted_ranges: Vec::new(),
             written: BTreeMap::new(),
             fetched: HashMap::default(),
-            known,
+            cache,
         }
     }
 
@@ -74,11 +74,11 @@ impl<'a> Txn<'a> {
 
     /// As [`Txn::into_ops`], with the decoded rows for the next transaction. They are valid once all writes are stored.
     #[must_use]
-    pub fn finish(mut self) -> (Vec<Op>, KnownRows) {
+    pub fn finish(mut self) -> (Vec<Op>, RowCache) {
         self.flush();
-        self.known.shrink();
-        let mut ops = Vec::with_capacity(self.dropped.len() + self.written.len());
-        let ranges = self.dropped.into_iter();
+        self.cache.shrink();
+        let mut ops = Vec::with_capacity(self.deleted_ranges.len() + self.written.len());
+        let ranges = self.deleted_ranges.into_iter();
         ops.extend(ranges.map(|range| Op::DeleteRange(Column::State, range)));
         for (key, row) in self.written {
             if row.is_replaced || row.value.is_none() {
@@ -88,7 +88,7 @@ impl<'a> Txn<'a> {
                 ops.push(Op::Put(Column::State, key, value));
             }
         }
-        (ops, self.known)
+        (ops, self.cache)
     }
 
     /// The value of a key, as this transaction sees it. Not for hot rows.
@@ -98,7 +98,7 @@ impl<'a> Txn<'a> {
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
         match self.written.get(key) {
             Some(row) => Ok(row.value.clone()),
-            None if is_dropped(&self.dropped, key) => Ok(None),
+            None if is_range_deleted(&self.deleted_ranges, key) => Ok(None),
             None => match self.fetched.get(key) {
                 Some(value) => Ok(value.clone()),
                 None => self.store.get(Column::State, key),
@@ -112,14 +112,14 @@ impl<'a> Txn<'a> {
     /// # Errors
     /// What the store reports.
     pub fn fetch<'k>(&mut self, keys: impl Iterator<Item = Key<'k>>) -> Result<(), storage::Error> {
-        let unknown = keys.filter_map(|key| {
+        let missing = keys.filter_map(|key| {
             let bytes = key.bytes();
-            let is_here = self.known.has(&key, &bytes)
+            let is_loaded = self.cache.contains(&key, &bytes)
                 || self.written.contains_key(&bytes[..])
                 || self.fetched.contains_key(&bytes[..]);
-            (!is_here).then(|| Bytes::copy_from_slice(&bytes))
+            (!is_loaded).then(|| Bytes::copy_from_slice(&bytes))
         });
-        let mut keys: Vec<Bytes> = unknown.collect();
+        let mut keys: Vec<Bytes> = missing.collect();
         // Reading a single row ahead saves nothing.
         if keys.len() > 1 {
             keys.sort_unstable();
@@ -131,7 +131,7 @@ impl<'a> Txn<'a> {
     }
 
     /// Drops the rows that [`Txn::fetch`] has read. Each batch of commands needs other rows.
-    pub fn forget_fetched(&mut self) {
+    pub fn clear_fetched(&mut self) {
         self.fetched.clear();
     }
 
@@ -143,7 +143,7 @@ impl<'a> Txn<'a> {
     fn set(&mut self, key: Bytes, value: Bytes, is_new: bool) {
         match self.written.entry(key) {
             btree_map::Entry::Vacant(row) => {
-                row.insert(Change {
+                row.insert(PendingWrite {
                     value: Some(value),
                     is_new,
                     is_replaced: false,
@@ -161,7 +161,7 @@ impl<'a> Txn<'a> {
     pub fn delete(&mut self, key: Bytes) {
         match self.written.entry(key) {
             btree_map::Entry::Occupied(row) if row.get().is_new => drop(row.remove()),
-            row => *row.or_default() = Change::default(),
+            row => *row.or_default() = PendingWrite::default(),
         }
     }
 
@@ -169,7 +169,7 @@ impl<'a> Txn<'a> {
     pub fn delete_range(&mut self, range: Range<Bytes>) {
         if range.start < range.end {
             self.written.retain(|key, _| !range.contains(key));
-            self.dropped.push(range);
+            self.deleted_ranges.push(range);
         }
     }
 
@@ -183,13 +183,13 @@ impl<'a> Txn<'a> {
         Scan {
             written: self.written.range(range.clone()).peekable(),
             stored: self.store.scan(Column::State, range).peekable(),
-            dropped: &self.dropped,
+            deleted_ranges: &self.deleted_ranges,
         }
     }
 
     /// Encodes the hot rows that have changed, so that scans see them.
     pub fn flush(&mut self) {
-        self.known.write(&mut |key, value| {
+        self.cache.write(&mut |key, value| {
             self.written.entry(key.clone()).or_default().value = value;
         });
     }
@@ -199,17 +199,17 @@ impl<'a> Txn<'a> {
     /// # Errors
     /// What the store reports, and damage to the row.
     pub fn row<M: Message + Default>(&self, key: &Key<'_>) -> Result<Option<M>, storage::Error> {
-        self.decoded(key, &key.bytes())
+        self.read_decoded(key, &key.bytes())
     }
 
-    fn decoded<M: Message + Default>(
+    fn read_decoded<M: Message + Default>(
         &self,
         key: &Key<'_>,
         bytes: &[u8],
     ) -> Result<Option<M>, storage::Error> {
         let value = self.get(bytes)?;
         value
-            .map(|value| value::decode(key.what(), bytes, value))
+            .map(|value| value::decode(key.kind_name(), bytes, value))
             .transpose()
     }
 
@@ -231,7 +231,7 @@ impl<'a> Txn<'a> {
     /// Sets a row with an empty value.
     pub fn put_empty(&mut self, key: &Key<'_>) {
         let key = key.encode();
-        let value = value::seal(&key, b"");
+        let value = value::encode_raw(&key, b"");
         self.put(key, value);
     }
 
@@ -245,23 +245,27 @@ impl<'a> Txn<'a> {
     /// # Errors
     /// As [`Txn::row`].
     pub fn hot<R: HotRow>(&mut self, key: &Key<'_>) -> Result<Option<R>, storage::Error> {
-        self.look(key).map(Option::<&R>::cloned)
+        self.hot_ref(key).map(Option::<&R>::cloned)
     }
 
     /// A reference to a hot row.
     ///
     /// # Errors
     /// As [`Txn::row`].
-    pub fn look<R: HotRow>(&mut self, key: &Key<'_>) -> Result<Option<&R>, storage::Error> {
+    pub fn hot_ref<R: HotRow>(&mut self, key: &Key<'_>) -> Result<Option<&R>, storage::Error> {
         let bytes = key.bytes();
-        self.learn::<R>(key, &bytes)?;
-        Ok(R::table(&mut self.known).get(&bytes))
+        self.ensure_cached::<R>(key, &bytes)?;
+        Ok(R::table(&mut self.cache).get(&bytes))
     }
 
-    fn learn<R: HotRow>(&mut self, key: &Key<'_>, bytes: &[u8]) -> Result<(), storage::Error> {
-        if !R::table(&mut self.known).has(bytes) {
-            let row: Option<R> = self.decoded(key, bytes)?;
-            R::table(&mut self.known).learn(Bytes::copy_from_slice(bytes), row);
+    fn ensure_cached<R: HotRow>(
+        &mut self,
+        key: &Key<'_>,
+        bytes: &[u8],
+    ) -> Result<(), storage::Error> {
+        if !R::table(&mut self.cache).contains(bytes) {
+            let row: Option<R> = self.read_decoded(key, bytes)?;
+            R::table(&mut self.cache).insert_clean(Bytes::copy_from_slice(bytes), row);
         }
         Ok(())
     }
@@ -276,13 +280,13 @@ impl<'a> Txn<'a> {
         key: &Key<'_>,
     ) -> Result<(RowIndex<R>, Option<R>), storage::Error> {
         let bytes = key.bytes();
-        self.learn::<R>(key, &bytes)?;
-        Ok(R::table(&mut self.known).take(&bytes))
+        self.ensure_cached::<R>(key, &bytes)?;
+        Ok(R::table(&mut self.cache).take(&bytes))
     }
 
     /// Puts back a row that was taken, changed or not.
-    pub fn put_back<R: HotRow>(&mut self, place: RowIndex<R>, row: R, has_changed: bool) {
-        R::table(&mut self.known).put_back(place, row, has_changed);
+    pub fn put_back<R: HotRow>(&mut self, slot: RowIndex<R>, row: R, has_changed: bool) {
+        R::table(&mut self.cache).put_back(slot, row, has_changed);
     }
 
     /// Sets a hot row.
@@ -309,15 +313,15 @@ impl<'a> Txn<'a> {
     }
 
     fn set_hot<R: HotRow>(&mut self, key: &Key<'_>, value: Option<R>) {
-        R::table(&mut self.known).set(&key.bytes(), value);
+        R::table(&mut self.cache).set(&key.bytes(), value);
     }
 }
 
 /// See [`Txn::scan`].
 pub struct Scan<'a> {
-    written: Peekable<btree_map::Range<'a, Bytes, Change>>,
+    written: Peekable<btree_map::Range<'a, Bytes, PendingWrite>>,
     stored: Peekable<Rows<'a>>,
-    dropped: &'a [Range<Bytes>],
+    deleted_ranges: &'a [Range<Bytes>],
 }
 
 impl Iterator for Scan<'_> {
@@ -339,7 +343,7 @@ impl Iterator for Scan<'_> {
             };
             if stored_first {
                 let row = self.stored.next()?;
-                if !matches!(&row, Ok((key, _)) if is_dropped(self.dropped, key)) {
+                if !matches!(&row, Ok((key, _)) if is_range_deleted(self.deleted_ranges, key)) {
                     return Some(row);
                 }
             } else {
@@ -366,8 +370,8 @@ impl Read for Txn<'_> {
     }
 }
 
-fn is_dropped(dropped: &[Range<Bytes>], key: &[u8]) -> bool {
-    dropped.iter().any(|range| range.contains(key))
+fn is_range_deleted(deleted_ranges: &[Range<Bytes>], key: &[u8]) -> bool {
+    deleted_ranges.iter().any(|range| range.contains(key))
 }
 
 #[cfg(test)]
@@ -401,47 +405,47 @@ mod tests {
     /// Goal: a transaction sees the rows that the last one has left, without reading the store. Method: nothing is
     /// written to the store.
     #[test]
-    fn known_rows_are_those_that_the_last_batch_left() {
+    fn row_cache_carries_over_to_next_batch() {
         let store = MemoryStore::new();
         let mut txn = Txn::new(&store, HOME);
         for (name, count) in [("ann", 1), ("bob", 2), ("eve", 3)] {
             txn.put_hot(&Key::User(HOME, name), user(count));
         }
-        let (_, known) = txn.finish();
+        let (_, cache) = txn.finish();
 
-        let mut txn = Txn::with_known(&store, HOME, known);
+        let mut txn = Txn::with_cache(&store, HOME, cache);
         assert_eq!(entries(&mut txn, "ann"), Some(1));
         txn.put_hot(&Key::User(HOME, "bob"), user(20));
         txn.delete_hot::<User>(&Key::User(HOME, "eve"));
-        let (ops, known) = txn.finish();
+        let (ops, cache) = txn.finish();
         assert_eq!(ops.len(), 2, "rows that were only read are not written");
 
-        let mut txn = Txn::with_known(&store, HOME, known);
+        let mut txn = Txn::with_cache(&store, HOME, cache);
         let seen = ["ann", "bob", "eve"].map(|name| entries(&mut txn, name));
         assert_eq!(seen, [Some(1), Some(20), None]);
     }
 
     /// Goal: the rows of one kind stay within their bound and do not push out rows of another kind.
     #[test]
-    fn known_rows_are_bounded_by_kind() {
+    fn row_cache_is_bounded_per_type() {
         let store = MemoryStore::new();
-        let mut known = KnownRows::default();
+        let mut cache = RowCache::default();
         let head = Key::OutboxHead(HOME, ShardId(1));
-        let mut most = 0;
+        let mut peak_bytes = 0;
         for number in 0..20_000 {
-            let mut txn = Txn::with_known(&store, HOME, known);
+            let mut txn = Txn::with_cache(&store, HOME, cache);
             if number == 0 {
                 txn.put_hot(&head, OutboxHead::default());
             }
             txn.put_hot(&Key::User(HOME, &format!("user{number}")), user(1));
-            known = txn.finish().1;
-            most = most.max(known.bytes());
+            cache = txn.finish().1;
+            peak_bytes = peak_bytes.max(cache.bytes());
         }
         assert!(
-            (TABLE_BYTES_MAX / 2..=2 * TABLE_BYTES_MAX).contains(&most),
-            "{most}"
+            (TABLE_BYTES_MAX / 2..=2 * TABLE_BYTES_MAX).contains(&peak_bytes),
+            "{peak_bytes}"
         );
-        let mut txn = Txn::with_known(&store, HOME, known);
+        let mut txn = Txn::with_cache(&store, HOME, cache);
         let head: Option<OutboxHead> = txn.hot(&head).unwrap();
         assert_eq!(head, Some(OutboxHead::default()));
     }

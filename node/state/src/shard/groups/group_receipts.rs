@@ -17,32 +17,32 @@ use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{GroupReceipt, GroupReceipts, MemberRow, Recipient, User};
 use roost_proto::v1::{self, Receipt, Status};
 
-use crate::shard::engine::apply_context::{DAY_MS, Step};
+use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::{numbered_rows, outbox, timers};
-use crate::shard::queue::delivery_receipts::extend;
+use crate::shard::queue::delivery_receipts::push_seq;
 use crate::shard::recovery::seq_gaps;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// How long it is known who has a message.
-const KEPT_MS: u64 = 30 * DAY_MS;
+const RETENTION_MS: u64 = 30 * DAY_MS;
 
 /// For how many messages of one group it is known. Older ones keep one tick.
-pub const TICKS_MAX: u64 = 100_000;
+pub const TRACKED_MESSAGES_MAX: u64 = 100_000;
 
 /// How many old rows are deleted for each new one beyond [`TICKS_MAX`].
-const FORGOTTEN_AT_ONCE: usize = 4;
+const PRUNE_BATCH_ROWS: usize = 4;
 
 /// How many messages a read mark reaches back over, at most.
 const READ_BACK_MAX: u64 = 1024;
 
-const PLACE_BITS: u32 = 10;
+const SLOT_BITS: u32 = 10;
 
 /// Members of a group. Each has a place of its own. A further one gets `QUEUE_FULL`.
-pub const MEMBERS_MAX: usize = 1 << PLACE_BITS;
+pub const MEMBERS_MAX: usize = 1 << SLOT_BITS;
 
 /// Statuses that messages have reached: the seqs, by sender and status.
-type Reached = BTreeMap<(u64, Status), Vec<v1::Range>>;
+type StatusChanges = BTreeMap<(u64, Status), Vec<v1::Range>>;
 
 /// What a receipt says of a member and a message.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,24 +54,24 @@ enum Mark {
 }
 
 /// Numbers for new members: the places that these members leave free.
-pub(crate) fn free_places(members: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
+pub(crate) fn free_slots(members: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
     let mut is_taken = [false; MEMBERS_MAX];
     for number in members {
-        is_taken[place(number)] = true;
+        is_taken[slot_of(number)] = true;
     }
     (0..)
         .zip(is_taken)
-        .filter_map(|(place, is_taken)| (!is_taken).then_some(place))
+        .filter_map(|(slot, is_taken)| (!is_taken).then_some(slot))
 }
 
 /// The number of the member that is the `count`th one of the group and gets this place.
-pub(crate) fn number(count: u64, place: u64) -> u64 {
-    count << PLACE_BITS | place
+pub(crate) fn member_number(count: u64, slot: u64) -> u64 {
+    count << SLOT_BITS | slot
 }
 
 /// Begins to count who has a new message. The caller stores `user`, the group's row.
-pub(crate) fn begin(
-    step: &mut Step<'_, '_>,
+pub(crate) fn start_tracking(
+    ctx: &mut ApplyContext<'_, '_>,
     group: &str,
     user: &mut User,
     sender: u64,
@@ -82,41 +82,41 @@ pub(crate) fn begin(
     for recipient in recipients {
         add(&mut set, recipient.number);
     }
-    let ticks = GroupReceipts {
+    let receipts = GroupReceipts {
         sender,
         recipients: set.into(),
-        accepted_ms: step.now(),
+        accepted_ms: ctx.now(),
         ..GroupReceipts::default()
     };
-    let key = Key::GroupTicks(step.home(), group, seq);
-    step.txn.put_new_row(&key, &ticks);
-    let due_ms = step.now().saturating_add(KEPT_MS);
-    timers::tend_by(step, group, user, due_ms);
-    if seq_gaps::rank(user, seq) - seq_gaps::rank(user, user.trimmed_seq) > TICKS_MAX {
-        forget(step, group, user, FORGOTTEN_AT_ONCE)?;
+    let key = Key::GroupReceipts(ctx.home(), group, seq);
+    ctx.txn.put_new_row(&key, &receipts);
+    let due_ms = ctx.now().saturating_add(RETENTION_MS);
+    timers::schedule_group_maintenance(ctx, group, user, due_ms);
+    if seq_gaps::rank(user, seq) - seq_gaps::rank(user, user.trimmed_seq) > TRACKED_MESSAGES_MAX {
+        prune(ctx, group, user, PRUNE_BATCH_ROWS)?;
     }
     Ok(())
 }
 
 /// Deletes the oldest rows that are too old or too many, at most `max`. Returns when the next one will be too old. The caller stores
 /// `user`.
-pub(crate) fn forget(
-    step: &mut Step<'_, '_>,
+pub(crate) fn prune(
+    ctx: &mut ApplyContext<'_, '_>,
     group: &str,
     user: &mut User,
     max: usize,
 ) -> Result<Option<u64>, Error> {
-    let (home, now) = (step.home(), step.now());
+    let (home, now) = (ctx.home(), ctx.now());
     let seqs = user.trimmed_seq + 1..user.next_seq;
-    let oldest = rows(step, group, seqs, max + 1)?;
-    for (at, (seq, ticks)) in oldest.iter().enumerate() {
-        let due_ms = ticks.accepted_ms.saturating_add(KEPT_MS);
+    let oldest = load_rows(ctx, group, seqs, max + 1)?;
+    for (index, (seq, receipts)) in oldest.iter().enumerate() {
+        let due_ms = receipts.accepted_ms.saturating_add(RETENTION_MS);
         let newer = seq_gaps::rank(user, user.next_seq) - seq_gaps::rank(user, *seq);
-        if at == max || due_ms > now && newer <= TICKS_MAX {
+        if index == max || due_ms > now && newer <= TRACKED_MESSAGES_MAX {
             return Ok(Some(due_ms));
         }
-        let key = Key::GroupTicks(home, group, *seq);
-        step.txn.delete_row(&key);
+        let key = Key::GroupReceipts(home, group, *seq);
+        ctx.txn.delete_row(&key);
         user.trimmed_seq = *seq;
     }
     user.trimmed_seq = user.next_seq - 1;
@@ -124,19 +124,19 @@ pub(crate) fn forget(
 }
 
 /// Takes what the shard of a member says, and tells senders whose messages have reached everybody. False if there is no such group.
-pub(crate) fn take(
-    step: &mut Step<'_, '_>,
+pub(crate) fn handle_receipt(
+    ctx: &mut ApplyContext<'_, '_>,
     group: &str,
     receipt: &GroupReceipt,
 ) -> Result<bool, Error> {
-    if !step.owns(group) {
+    if !ctx.owns(group) {
         return Ok(false);
     }
-    let user = step.txn.user(group)?.filter(|user| user.is_group);
+    let user = ctx.txn.user(group)?.filter(|user| user.is_group);
     let Some(user) = user.filter(|user| user.incarnation == receipt.incarnation) else {
         return Ok(false);
     };
-    let mut reached = Reached::new();
+    let mut changes = StatusChanges::new();
     let delivered = receipt
         .delivered
         .iter()
@@ -147,48 +147,49 @@ pub(crate) fn take(
         let end = user.next_seq.min(range.last.saturating_add(1));
         let first = match mark {
             Mark::Read => {
-                let back = seq_gaps::rank(&user, end).saturating_sub(READ_BACK_MAX);
-                range.first.max(seq_gaps::at(&user, back))
+                let oldest_rank = seq_gaps::rank(&user, end).saturating_sub(READ_BACK_MAX);
+                range.first.max(seq_gaps::seq_at_rank(&user, oldest_rank))
             }
             Mark::Delivered | Mark::Dropped => range.first,
         };
         let seqs = first.max(user.trimmed_seq + 1)..end;
-        set(step, group, seqs, &[receipt.member], mark, &mut reached)?;
+        apply_mark(ctx, group, seqs, &[receipt.member], mark, &mut changes)?;
     }
-    tell(step, group, &user, reached)?;
+    notify_senders(ctx, group, &user, changes)?;
     Ok(true)
 }
 
 /// Notes that these members do not get a message.
 pub(crate) fn drop_recipients(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     group: &str,
     user: &User,
     seq: u64,
     members: &[u64],
 ) -> Result<(), Error> {
-    let mut reached = Reached::new();
-    set(
-        step,
+    let mut changes = StatusChanges::new();
+    apply_mark(
+        ctx,
         group,
         seq..seq.saturating_add(1),
         members,
         Mark::Dropped,
-        &mut reached,
+        &mut changes,
     )?;
-    tell(step, group, user, reached)
+    notify_senders(ctx, group, user, changes)
 }
 
 /// The status of a message to a group.
-pub(crate) fn status(step: &Step<'_, '_>, group: &str, seq: u64) -> Result<Status, Error> {
-    let ticks: Option<GroupReceipts> = step.txn.row(&Key::GroupTicks(step.home(), group, seq))?;
-    Ok(ticks.as_ref().map_or(Status::Accepted, status_of))
+pub(crate) fn status(ctx: &ApplyContext<'_, '_>, group: &str, seq: u64) -> Result<Status, Error> {
+    let receipts: Option<GroupReceipts> =
+        ctx.txn.row(&Key::GroupReceipts(ctx.home(), group, seq))?;
+    Ok(receipts.as_ref().map_or(Status::Accepted, aggregate_status))
 }
 
 /// Whether the member with this number is in a set of [`GroupReceipts`], if it was a member when the message came.
 #[must_use]
-pub fn is_in(members: &[u8], number: u64) -> bool {
-    let (byte, bit) = bit_of(number);
+pub fn contains(members: &[u8], number: u64) -> bool {
+    let (byte, bit) = bit_position(number);
     members.get(byte).is_some_and(|byte| byte & bit != 0)
 }
 
@@ -199,48 +200,50 @@ pub fn count(members: &[u8]) -> u32 {
 }
 
 /// Sets a mark of these members for some messages.
-fn set(
-    step: &mut Step<'_, '_>,
+fn apply_mark(
+    ctx: &mut ApplyContext<'_, '_>,
     group: &str,
     seqs: Range<u64>,
     members: &[u64],
     mark: Mark,
-    reached: &mut Reached,
+    changes: &mut StatusChanges,
 ) -> Result<(), Error> {
-    for (seq, mut ticks) in rows(step, group, seqs, usize::MAX)? {
-        let before = status_of(&ticks);
+    for (seq, mut receipts) in load_rows(ctx, group, seqs, usize::MAX)? {
+        let before = aggregate_status(&receipts);
         let mut has_changed = false;
         for member in members {
-            has_changed |= mark_one(&mut ticks, *member, mark);
+            has_changed |= mark_member(&mut receipts, *member, mark);
         }
         if !has_changed {
             continue;
         }
-        let status = status_of(&ticks);
+        let status = aggregate_status(&receipts);
         if status > before {
-            extend(reached.entry((ticks.sender, status)).or_default(), seq);
+            push_seq(changes.entry((receipts.sender, status)).or_default(), seq);
         }
-        let key = Key::GroupTicks(step.home(), group, seq);
-        step.txn.put_row(&key, &ticks);
+        let key = Key::GroupReceipts(ctx.home(), group, seq);
+        ctx.txn.put_row(&key, &receipts);
     }
     Ok(())
 }
 
 /// False if the mark changes nothing.
-fn mark_one(ticks: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
+fn mark_member(receipts: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
     let change = |members: &mut Bytes, change: fn(&mut Vec<u8>, u64)| {
         let mut set = members.to_vec();
         change(&mut set, member);
         *members = set.into();
     };
-    let is_delivered = is_in(&ticks.delivered, member);
+    let is_delivered = contains(&receipts.delivered, member);
     match mark {
-        Mark::Delivered if is_in(&ticks.recipients, member) && !is_delivered => {
-            change(&mut ticks.delivered, add);
+        Mark::Delivered if contains(&receipts.recipients, member) && !is_delivered => {
+            change(&mut receipts.delivered, add);
         }
-        Mark::Read if is_delivered && !is_in(&ticks.read, member) => change(&mut ticks.read, add),
-        Mark::Dropped if is_in(&ticks.recipients, member) && !is_delivered => {
-            change(&mut ticks.recipients, |set, member| remove(set, member));
+        Mark::Read if is_delivered && !contains(&receipts.read, member) => {
+            change(&mut receipts.read, add)
+        }
+        Mark::Dropped if contains(&receipts.recipients, member) && !is_delivered => {
+            change(&mut receipts.recipients, |set, member| remove(set, member));
         }
         _ => return false,
     }
@@ -248,44 +251,49 @@ fn mark_one(ticks: &mut GroupReceipts, member: u64, mark: Mark) -> bool {
 }
 
 /// Tells the senders. Without room in the outbox a receipt is left out; the sender's device learns the status when it asks.
-fn tell(step: &mut Step<'_, '_>, group: &str, user: &User, reached: Reached) -> Result<(), Error> {
-    for ((sender, status), exactly) in reached {
-        let key = Key::Member(step.home(), group, sender);
-        let Some(sender): Option<MemberRow> = step.txn.row(&key)? else {
+fn notify_senders(
+    ctx: &mut ApplyContext<'_, '_>,
+    group: &str,
+    user: &User,
+    changes: StatusChanges,
+) -> Result<(), Error> {
+    for ((sender, status), ranges) in changes {
+        let key = Key::Member(ctx.home(), group, sender);
+        let Some(sender): Option<MemberRow> = ctx.txn.row(&key)? else {
             continue;
         };
         let receipt = Receipt {
-            ranges: exactly,
+            ranges,
             ..outbox::receipt(group, user, status)
         };
-        if !outbox::owe(step, vec![(sender.user, Content::Receipt(receipt))])? {
-            step.effects.forgotten_receipts += 1;
+        if !outbox::enqueue_receipts(ctx, vec![(sender.user, Content::Receipt(receipt))])? {
+            ctx.effects.dropped_receipts += 1;
         }
     }
     Ok(())
 }
 
-fn rows(
-    step: &Step<'_, '_>,
+fn load_rows(
+    ctx: &ApplyContext<'_, '_>,
     group: &str,
     seqs: Range<u64>,
     max: usize,
 ) -> Result<Vec<(u64, GroupReceipts)>, Error> {
-    let home = step.home();
-    let key = |seq| Key::GroupTicks(home, group, seq);
-    let rows = numbered_rows::rows(&*step.txn, seqs, key);
+    let home = ctx.home();
+    let key = |seq| Key::GroupReceipts(home, group, seq);
+    let rows = numbered_rows::rows(&*ctx.txn, seqs, key);
     rows.take(max).collect()
 }
 
 /// A message that was for nobody stays accepted. If all who were to get it are gone, it counts as delivered, but never as read.
-fn status_of(ticks: &GroupReceipts) -> Status {
-    let all_are_in = |members: &[u8]| {
-        let mut wanted = ticks.recipients.iter().enumerate();
-        wanted.all(|(at, byte)| byte & !members.get(at).copied().unwrap_or(0) == 0)
+fn aggregate_status(receipts: &GroupReceipts) -> Status {
+    let covers_all = |members: &[u8]| {
+        let mut expected = receipts.recipients.iter().enumerate();
+        expected.all(|(index, byte)| byte & !members.get(index).copied().unwrap_or(0) == 0)
     };
-    if ticks.recipients.is_empty() || !all_are_in(&ticks.delivered) {
+    if receipts.recipients.is_empty() || !covers_all(&receipts.delivered) {
         Status::Accepted
-    } else if count(&ticks.recipients) > 0 && all_are_in(&ticks.read) {
+    } else if count(&receipts.recipients) > 0 && covers_all(&receipts.read) {
         Status::Read
     } else {
         Status::Delivered
@@ -293,7 +301,7 @@ fn status_of(ticks: &GroupReceipts) -> Status {
 }
 
 fn add(members: &mut Vec<u8>, number: u64) {
-    let (byte, bit) = bit_of(number);
+    let (byte, bit) = bit_position(number);
     if members.len() <= byte {
         members.resize(byte + 1, 0);
     }
@@ -301,17 +309,17 @@ fn add(members: &mut Vec<u8>, number: u64) {
 }
 
 fn remove(members: &mut [u8], number: u64) {
-    let (byte, bit) = bit_of(number);
+    let (byte, bit) = bit_position(number);
     if let Some(byte) = members.get_mut(byte) {
         *byte &= !bit;
     }
 }
 
-fn bit_of(number: u64) -> (usize, u8) {
-    let place = place(number);
-    (place / 8, 1 << (place % 8))
+fn bit_position(number: u64) -> (usize, u8) {
+    let slot = slot_of(number);
+    (slot / 8, 1 << (slot % 8))
 }
 
-fn place(number: u64) -> usize {
+fn slot_of(number: u64) -> usize {
     (number % MEMBERS_MAX as u64) as usize
 }

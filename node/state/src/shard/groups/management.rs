@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use roost_base::types::{APP_GROUP, UserId};
+use roost_base::types::{APP_GROUP_PREFIX, UserId};
 use roost_proto::accounts::Profile;
 use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{
@@ -20,9 +20,9 @@ use roost_proto::v1::{Code, Cursor, Envelope, GroupNotice, GroupRole, Kind};
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_receipts;
 use super::group_receipts::MEMBERS_MAX;
-use super::members::{Roster, is_person, only_removes, shown_member};
+use super::members::{GroupState, is_individual, only_removes, to_group_member};
 use crate::shard::accounts::erasure;
-use crate::shard::engine::apply_context::{DAY_MS, Step};
+use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::shard::engine::rejection::{done, rejected};
 use crate::shard::engine::{outbox, timers};
 use crate::storage::Error;
@@ -31,77 +31,83 @@ use crate::storage::keys::Key;
 /// Users that one change names.
 pub const NAMES_MAX: usize = MEMBERS_MAX;
 
-const FULL: &str = "a group has at most 1,024 members";
+const GROUP_FULL: &str = "a group has at most 1,024 members";
 
 /// How long the news of a change waits for a member.
 const NOTICE_TTL_MS: u64 = 30 * DAY_MS;
 
 /// How long members wait for the news of others who have joined, if some shards do not answer.
-const NEWS_MS: u64 = 1_000;
+const ANNOUNCE_DELAY_MS: u64 = 1_000;
 
 /// Bytes that a name in a notice takes besides its own.
 const NAME_OVERHEAD_BYTES: usize = 4;
 
 /// How many old ticks one job deletes.
-const FORGET_STEP: usize = 256;
+const PRUNE_STEP_ROWS: usize = 256;
 
 /// The shortest time between two jobs that delete old ticks.
-const FORGET_EVERY_MS: u64 = 60 * 60 * 1000;
+const PRUNE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 
 /// Creates or changes a group, and tells its members.
-pub(crate) fn change(step: &mut Step<'_, '_>, change: &ChangeGroup) -> Result<Outcome, Error> {
+pub(crate) fn change(
+    ctx: &mut ApplyContext<'_, '_>,
+    change: &ChangeGroup,
+) -> Result<Outcome, Error> {
     let (name, by) = (&change.group, &change.by);
     let action = change.action.as_ref();
-    let Some(action) = action.filter(|_| UserId::is_group(name) && is_person(by)) else {
+    let Some(action) = action.filter(|_| UserId::is_group(name) && is_individual(by)) else {
         return Ok(rejected(Code::Invalid, "this is no change of a group"));
     };
-    if let Some(why) = flaw(name, action) {
-        return Ok(rejected(Code::Invalid, why));
+    if let Some(reason) = validation_error(name, action) {
+        return Ok(rejected(Code::Invalid, reason));
     }
-    let before = match (step.txn.user(name)?, action) {
+    let before = match (ctx.txn.user(name)?, action) {
         // The command was applied before.
         (Some(_), Action::Create(_)) => return Ok(done(false)),
-        (Some(user), _) => Roster::load(step, name, user)?,
-        (None, Action::Create(_)) => Roster::new(step, name)?,
-        (None, Action::Manage(edit)) if adds_a_member(edit) => Roster::new(step, name)?,
+        (Some(user), _) => GroupState::load(ctx, name, user)?,
+        (None, Action::Create(_)) => GroupState::new(ctx, name)?,
+        (None, Action::Manage(edit)) if adds_member(edit) => GroupState::new(ctx, name)?,
         (None, _) => return Ok(rejected(Code::NotFound, NOT_A_MEMBER)),
     };
     let mut after = before.clone();
-    let nothing = GroupEdit::default();
+    let empty_edit = GroupEdit::default();
     match action {
         Action::Create(edit) => {
             after.add(&[by], by);
-            after.begin();
-            apply(step, &before, after, by, edit)
+            after.init_owner();
+            apply(ctx, &before, after, by, edit)
         }
-        Action::Manage(edit) => apply(step, &before, after, by, edit),
-        Action::Edit(edit) => match before.check_right(by, edit) {
-            Ok(()) => apply(step, &before, after, by, edit),
+        Action::Manage(edit) => apply(ctx, &before, after, by, edit),
+        Action::Edit(edit) => match before.check_permission(by, edit) {
+            Ok(()) => apply(ctx, &before, after, by, edit),
             Err(rejection) => Ok(rejection),
         },
         // Members are not told of a new code.
-        Action::Invite(hash) => Ok(before.check_right(by, &nothing).err().unwrap_or_else(|| {
-            after.row.invite_hash.clone_from(hash);
-            step.txn.put_row(&Key::Group(step.home(), name), &after.row);
-            done(false)
-        })),
+        Action::Invite(hash) => Ok(before
+            .check_permission(by, &empty_edit)
+            .err()
+            .unwrap_or_else(|| {
+                after.row.invite_hash.clone_from(hash);
+                ctx.txn.put_row(&Key::Group(ctx.home(), name), &after.row);
+                done(false)
+            })),
         Action::Join(hash) if hash.is_empty() || *hash != before.row.invite_hash => {
             Ok(rejected(Code::NotFound, "this invitation is not valid"))
         }
-        Action::Join(_) if !after.add(&[by], by) => Ok(rejected(Code::QueueFull, FULL)),
-        Action::Join(_) => apply(step, &before, after, by, &nothing),
+        Action::Join(_) if !after.add(&[by], by) => Ok(rejected(Code::QueueFull, GROUP_FULL)),
+        Action::Join(_) => apply(ctx, &before, after, by, &empty_edit),
     }
 }
 
 /// Why an action is rejected before any row is read.
-fn flaw(group: &str, action: &Action) -> Option<&'static str> {
-    let is_of_app = group.starts_with(APP_GROUP);
+fn validation_error(group: &str, action: &Action) -> Option<&'static str> {
+    let is_app_group = group.starts_with(APP_GROUP_PREFIX);
     let edit = match action {
         // A user could otherwise take the address before the app does, and get the app's messages to it.
-        Action::Create(_) if is_of_app => {
+        Action::Create(_) if is_app_group => {
             return Some("only services make groups with such an address");
         }
-        Action::Manage(_) if !is_of_app => return Some("this is no group of the app"),
+        Action::Manage(_) if !is_app_group => return Some("this is no group of the app"),
         Action::Create(edit) | Action::Edit(edit) | Action::Manage(edit) => edit,
         Action::Invite(_) | Action::Join(_) => return None,
     };
@@ -109,80 +115,80 @@ fn flaw(group: &str, action: &Action) -> Option<&'static str> {
         return Some("a change of a group names at most 1,024 people");
     }
     // The group could end at once, and a repeated command would create it again.
-    let may_end = matches!(action, Action::Create(_)) && !edit.remove.is_empty();
-    may_end.then_some("a new group has no member to remove")
+    let may_be_empty = matches!(action, Action::Create(_)) && !edit.remove.is_empty();
+    may_be_empty.then_some("a new group has no member to remove")
 }
 
-fn adds_a_member(edit: &GroupEdit) -> bool {
+fn adds_member(edit: &GroupEdit) -> bool {
     let removed: BTreeSet<&String> = edit.remove.iter().collect();
     let mut add = edit.add.iter();
-    add.any(|user| is_person(user) && !removed.contains(user))
+    add.any(|user| is_individual(user) && !removed.contains(user))
 }
 
 /// Applies an edit to `after`, and stores and tells all that differs from `before`.
 fn apply(
-    step: &mut Step<'_, '_>,
-    before: &Roster,
-    mut after: Roster,
+    ctx: &mut ApplyContext<'_, '_>,
+    before: &GroupState,
+    mut after: GroupState,
     by: &str,
     edit: &GroupEdit,
 ) -> Result<Outcome, Error> {
     if !after.apply(by, edit) {
-        return Ok(rejected(Code::QueueFull, FULL));
+        return Ok(rejected(Code::QueueFull, GROUP_FULL));
     }
-    let profile_key = Key::Profile(step.home(), &before.name);
+    let profile_key = Key::Profile(ctx.home(), &before.name);
     let profile = edit.avatar.as_ref().map(|new| Profile {
         avatar: new.avatar.clone(),
         avatar_type: new.avatar_type.clone(),
         ..Profile::default()
     });
     // A repeated command sends no second notice.
-    let has_new_picture = profile.is_some() && step.txn.row(&profile_key)? != profile;
-    if after != *before || has_new_picture {
+    let has_new_avatar = profile.is_some() && ctx.txn.row(&profile_key)? != profile;
+    if after != *before || has_new_avatar {
         let is_removal = !edit.remove.is_empty() && only_removes(edit);
         let cause = if is_removal {
             Cause::Removal
         } else {
-            Cause::Wish
+            Cause::Request
         };
-        let told = GroupNotice {
+        let notice = GroupNotice {
             by: by.to_owned(),
-            has_new_avatar: has_new_picture,
+            has_new_avatar,
             ..GroupNotice::default()
         };
-        if !store(step, before, &mut after, told, cause)? {
-            return Ok(outbox::full());
+        if !store(ctx, before, &mut after, notice, cause)? {
+            return Ok(outbox::overloaded());
         }
     }
     if let Some(profile) = profile
         && !after.members.is_empty()
     {
-        step.txn.put_row(&profile_key, &profile);
+        ctx.txn.put_row(&profile_key, &profile);
     }
     Ok(done(false))
 }
 
 /// Takes the answer of a shard about some members. False if there is no such group.
-pub(crate) fn hear(
-    step: &mut Step<'_, '_>,
+pub(crate) fn handle_response(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     response: &GroupResponse,
 ) -> Result<bool, Error> {
-    if !step.owns(name) {
+    if !ctx.owns(name) {
         return Ok(false);
     }
-    let user = step.txn.user(name)?.filter(|user| user.is_group);
+    let user = ctx.txn.user(name)?.filter(|user| user.is_group);
     let Some(user) = user.filter(|user| user.incarnation == response.incarnation) else {
-        end_unlisted(step, name, response.incarnation, &response.joined)?;
+        remove_unlisted(ctx, name, response.incarnation, &response.joined)?;
         return Ok(false);
     };
     let absent: Vec<u64> = response.absent.iter().map(|member| member.number).collect();
-    group_receipts::drop_recipients(step, name, &user, response.message_ref, &absent)?;
-    let before = Roster::load(step, name, user)?;
+    group_receipts::drop_recipients(ctx, name, &user, response.message_ref, &absent)?;
+    let before = GroupState::load(ctx, name, user)?;
     let mut after = before.clone();
     let mut unlisted = Vec::new();
     for member in &response.joined {
-        let Some(row) = after.member(member) else {
+        let Some(row) = after.member_mut(member) else {
             unlisted.push(member.clone());
             continue;
         };
@@ -191,93 +197,93 @@ pub(crate) fn hear(
             row.set_join_state(JoinState::Unannounced);
         }
     }
-    end_unlisted(step, name, response.incarnation, &unlisted)?;
-    let mut told = GroupNotice::default();
+    remove_unlisted(ctx, name, response.incarnation, &unlisted)?;
+    let mut notice = GroupNotice::default();
     for member in &response.absent {
-        if after.member(member).is_some() {
-            told.by.clone_from(&member.user);
+        if after.member_mut(member).is_some() {
+            notice.by.clone_from(&member.user);
             after.remove(&member.user);
         }
     }
-    after.find_owner();
-    if after != before && store(step, &before, &mut after, told, Cause::Answer)? {
-        let is_waiting = |row: &MemberRow| row.join_state() == JoinState::Pending;
-        if after.members.values().any(is_waiting) {
-            let due_ms = step.now().saturating_add(NEWS_MS);
-            timers::tend_by(step, name, &mut after.user, due_ms);
+    after.ensure_owner();
+    if after != before && store(ctx, &before, &mut after, notice, Cause::Response)? {
+        let is_pending = |row: &MemberRow| row.join_state() == JoinState::Pending;
+        if after.members.values().any(is_pending) {
+            let due_ms = ctx.now().saturating_add(ANNOUNCE_DELAY_MS);
+            timers::schedule_group_maintenance(ctx, name, &mut after.user, due_ms);
         } else {
-            tell_news(step, &mut after)?
+            announce_joins(ctx, &mut after)?
         }
-        after.put_user(step);
+        after.put_user(ctx);
     }
     Ok(true)
 }
 
 /// Asks the shards of these members to confirm their memberships.
 pub(crate) fn check_members(
-    step: &mut Step<'_, '_>,
-    group: &Roster,
+    ctx: &mut ApplyContext<'_, '_>,
+    group: &GroupState,
     members: &[Recipient],
 ) -> Result<(), Error> {
-    let told = GroupNotice {
+    let notice = GroupNotice {
         group: group.name.clone(),
         name: group.row.name.clone(),
         ..GroupNotice::default()
     };
-    let place = Cursor {
+    let message_ref = Cursor {
         incarnation: group.user.incarnation,
         seq: group.user.next_seq - 1,
     };
-    let envelope = notice_at(step, place, told);
-    outbox::post(step, members, &envelope, NOTICE_TTL_MS, Membership::Check)
+    let envelope = notice_at(ctx, message_ref, notice);
+    outbox::enqueue_group_message(ctx, members, &envelope, NOTICE_TTL_MS, Membership::Check)
 }
 
 /// Ends memberships that their users' shards hold and the group does not list. Usually the user was
 /// just removed, and this changes nothing. After a recovery, the group or the removal was lost.
-fn end_unlisted(
-    step: &mut Step<'_, '_>,
+fn remove_unlisted(
+    ctx: &mut ApplyContext<'_, '_>,
     group: &str,
     incarnation: u64,
     members: &[Recipient],
 ) -> Result<(), Error> {
     for member in members {
-        let told = GroupNotice {
+        let notice = GroupNotice {
             group: group.to_owned(),
             by: member.user.clone(),
             ..GroupNotice::default()
         };
         let envelope = notice_at(
-            step,
+            ctx,
             Cursor {
                 incarnation,
                 seq: 0,
             },
-            told,
+            notice,
         );
         let to = std::slice::from_ref(member);
-        outbox::post(step, to, &envelope, NOTICE_TTL_MS, Membership::Leave)?;
+        outbox::enqueue_group_message(ctx, to, &envelope, NOTICE_TTL_MS, Membership::Leave)?;
     }
     Ok(())
 }
 
 /// Looks after a group: tells its members who has joined, and deletes old ticks. This is the work of the group's job, which is deleted
 /// already.
-pub(crate) fn tend(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
-    let Some(mut user) = step.txn.user(name)?.filter(|user| user.is_group) else {
+pub(crate) fn run_maintenance(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
+    let Some(mut user) = ctx.txn.user(name)?.filter(|user| user.is_group) else {
         return Ok(());
     };
     user.group_job = None;
-    if let Some(due_ms) = group_receipts::forget(step, name, &mut user, FORGET_STEP)? {
-        let due_ms = if due_ms <= step.now() {
+    if let Some(due_ms) = group_receipts::prune(ctx, name, &mut user, PRUNE_STEP_ROWS)? {
+        let due_ms = if due_ms <= ctx.now() {
             due_ms
         } else {
-            due_ms.max(step.now().saturating_add(FORGET_EVERY_MS))
+            due_ms.max(ctx.now().saturating_add(PRUNE_INTERVAL_MS))
         };
-        timers::tend_by(step, name, &mut user, due_ms);
+        timers::schedule_group_maintenance(ctx, name, &mut user, due_ms);
     }
-    let mut group = Roster::load(step, name, user)?;
-    tell_news(step, &mut group)?;
-    group.put_user(step);
+    let mut group = GroupState::load(ctx, name, user)?;
+    announce_joins(ctx, &mut group)?;
+    group.put_user(ctx);
     Ok(())
 }
 
@@ -285,95 +291,95 @@ pub(crate) fn tend(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
     /// A member wants it. Rejected if a shard has no room for the news.
-    Wish,
+    Request,
     /// Nothing keeps a member in a group. The members of a shard without room miss the news, but not the one who is removed.
     Removal,
     /// The shard of some members has answered, and needs no answer itself.
-    Answer,
+    Response,
 }
 
 /// Stores a changed group, and tells its members. `told` says who has changed it. False, with nothing written, if there is no room.
 fn store(
-    step: &mut Step<'_, '_>,
-    before: &Roster,
-    after: &mut Roster,
-    told: GroupNotice,
+    ctx: &mut ApplyContext<'_, '_>,
+    before: &GroupState,
+    after: &mut GroupState,
+    notice: GroupNotice,
     cause: Cause,
 ) -> Result<bool, Error> {
-    let gone = before.recipients(|number| !after.members.contains_key(&number));
-    let former = if cause == Cause::Answer {
+    let removed = before.recipients(|number| !after.members.contains_key(&number));
+    let former = if cause == Cause::Response {
         &[][..]
     } else {
-        &gone
+        &removed
     };
-    let told = GroupNotice {
+    let notice = GroupNotice {
         group: after.name.clone(),
         name: after.row.name.clone(),
         only_admins_post: after.row.only_admins_post,
-        ..told
+        ..notice
     };
-    if !tell(step, before, after, former, told, cause)? {
+    if !notify_members(ctx, before, after, former, notice, cause)? {
         return Ok(false);
     }
-    if !gone.is_empty() && after.user.next_seq > before.user.next_seq {
+    if !removed.is_empty() && after.user.next_seq > before.user.next_seq {
         after.row.last_removal_seq = before.user.next_seq;
     }
-    let home = step.home();
+    let home = ctx.home();
     if after.members.is_empty() {
         if let Some(job) = after.user.group_job.take() {
-            timers::remove(step, job);
+            timers::remove(ctx, job);
         }
-        erasure::erase(step, &after.name, &after.user)?;
+        erasure::erase(ctx, &after.name, &after.user)?;
         return Ok(true);
     }
-    for member in gone {
+    for member in removed {
         let key = Key::Member(home, &after.name, member.number);
-        step.txn.delete_row(&key);
+        ctx.txn.delete_row(&key);
     }
     for (number, member) in &after.members {
         if before.members.get(number) != Some(member) {
             let key = Key::Member(home, &after.name, *number);
-            step.txn.put_row(&key, member);
+            ctx.txn.put_row(&key, member);
         }
     }
     if before.members.is_empty() {
-        erasure::undo(step, &after.name, &after.user)?;
+        erasure::clear_tombstone(ctx, &after.name, &after.user)?;
     }
-    step.txn.put_row(&Key::Group(home, &after.name), &after.row);
-    after.put_user(step);
+    ctx.txn.put_row(&Key::Group(home, &after.name), &after.row);
+    after.put_user(ctx);
     Ok(true)
 }
 
 /// Tells the members of a change, and asks new ones. New and `former` members get a notice about themselves alone.
-fn tell(
-    step: &mut Step<'_, '_>,
-    before: &Roster,
-    after: &mut Roster,
+fn notify_members(
+    ctx: &mut ApplyContext<'_, '_>,
+    before: &GroupState,
+    after: &mut GroupState,
     former: &[Recipient],
-    told: GroupNotice,
+    notice: GroupNotice,
     cause: Cause,
 ) -> Result<bool, Error> {
     let new = after.recipients(|number| !before.members.contains_key(&number));
     let old = after.recipients(|number| before.members.contains_key(&number));
-    let news = after.news_since(before, told.clone());
-    if new.is_empty() && former.is_empty() && (old.is_empty() || news.is_none()) {
+    let update = after.notice_since(before, notice.clone());
+    if new.is_empty() && former.is_empty() && (old.is_empty() || update.is_none()) {
         return Ok(true);
     }
-    let envelope = notice(step, after, told);
-    let news = news.map(|news| Envelope {
-        body: fan_out::body(news),
+    let envelope = next_notice(ctx, after, notice);
+    let update = update.map(|update| Envelope {
+        body: fan_out::notice_body(update),
         ..envelope.clone()
     });
-    if cause == Cause::Wish {
-        let mut full = outbox::without_room(step, &new, &envelope)?;
-        if let Some(news) = &news {
-            full.extend(outbox::without_room(step, &old, news)?);
+    if cause == Cause::Request {
+        let mut blocked = outbox::blocked_recipients(ctx, &new, &envelope)?;
+        if let Some(update) = &update {
+            blocked.extend(outbox::blocked_recipients(ctx, &old, update)?);
         }
-        if !full.is_empty() {
+        if !blocked.is_empty() {
             return Ok(false);
         }
     }
-    outbox::post(step, &new, &envelope, NOTICE_TTL_MS, Membership::Join)?;
+    outbox::enqueue_group_message(ctx, &new, &envelope, NOTICE_TTL_MS, Membership::Join)?;
     if !new.is_empty() {
         // Pays in advance for `tell_news`, which names each new member, twice if they have a role.
         let names = new
@@ -383,64 +389,68 @@ fn tell(
                 GroupRole::Member | GroupRole::Unspecified => new.user.len() + NAME_OVERHEAD_BYTES,
             });
         let bytes = envelope.encoded_len() + names.sum::<usize>();
-        step.count_fan_out(after.members.len(), bytes);
+        ctx.record_fan_out(after.members.len(), bytes);
     }
-    outbox::post(step, former, &envelope, NOTICE_TTL_MS, Membership::Leave)?;
-    if let Some(news) = &news {
-        let missed = fan_out::send(step, &old, news, NOTICE_TTL_MS)?;
-        step.effects.dropped_copies += missed.len() as u64;
+    outbox::enqueue_group_message(ctx, former, &envelope, NOTICE_TTL_MS, Membership::Leave)?;
+    if let Some(update) = &update {
+        let missed = fan_out::send(ctx, &old, update, NOTICE_TTL_MS)?;
+        ctx.effects.dropped_copies += missed.len() as u64;
     }
     Ok(true)
 }
 
 /// Tells all members who has joined since the last time. The caller stores the group's user.
-fn tell_news(step: &mut Step<'_, '_>, group: &mut Roster) -> Result<(), Error> {
+fn announce_joins(ctx: &mut ApplyContext<'_, '_>, group: &mut GroupState) -> Result<(), Error> {
     let mut joined: BTreeMap<String, Vec<u64>> = BTreeMap::new();
     for (number, member) in &mut group.members {
         if member.join_state() == JoinState::Unannounced {
             member.set_join_state(JoinState::Done);
             let by = std::mem::take(&mut member.by);
             joined.entry(by).or_default().push(*number);
-            let key = Key::Member(step.home(), &group.name, *number);
-            step.txn.put_row(&key, member);
+            let key = Key::Member(ctx.home(), &group.name, *number);
+            ctx.txn.put_row(&key, member);
         }
     }
     for (by, numbers) in joined {
         let members = || numbers.iter().map(|number| &group.members[number]);
-        let told = GroupNotice {
+        let notice = GroupNotice {
             group: group.name.clone(),
             name: group.row.name.clone(),
             only_admins_post: group.row.only_admins_post,
             added: members().map(|member| member.user.clone()).collect(),
             roles: members()
                 .filter(|member| member.role() > GroupRole::Member)
-                .map(shown_member)
+                .map(to_group_member)
                 .collect(),
             by,
             ..GroupNotice::default()
         };
         // A single new member knows of itself already.
         let to = group.recipients(|number| numbers != [number]);
-        let envelope = notice(step, group, told);
-        let missed = fan_out::send(step, &to, &envelope, NOTICE_TTL_MS)?;
-        step.effects.dropped_copies += missed.len() as u64;
+        let envelope = next_notice(ctx, group, notice);
+        let missed = fan_out::send(ctx, &to, &envelope, NOTICE_TTL_MS)?;
+        ctx.effects.dropped_copies += missed.len() as u64;
     }
     Ok(())
 }
 
 /// A notice at the next place in the group.
-fn notice(step: &Step<'_, '_>, group: &mut Roster, told: GroupNotice) -> Envelope {
-    let envelope = notice_at(step, Cursor::default(), told);
-    fan_out::placed(&group.name, &mut group.user, envelope)
+fn next_notice(
+    ctx: &ApplyContext<'_, '_>,
+    group: &mut GroupState,
+    notice: GroupNotice,
+) -> Envelope {
+    let envelope = notice_at(ctx, Cursor::default(), notice);
+    fan_out::assign_seq(&group.name, &mut group.user, envelope)
 }
 
-fn notice_at(step: &Step<'_, '_>, place: Cursor, told: GroupNotice) -> Envelope {
+fn notice_at(ctx: &ApplyContext<'_, '_>, message_ref: Cursor, notice: GroupNotice) -> Envelope {
     Envelope {
         kind: Kind::Notice.into(),
-        group: told.group.clone(),
-        message_ref: Some(place),
-        body: fan_out::body(told),
-        sent_at_ms: step.clients_now(),
+        group: notice.group.clone(),
+        message_ref: Some(message_ref),
+        body: fan_out::notice_body(notice),
+        sent_at_ms: ctx.client_now(),
         ..Envelope::default()
     }
 }

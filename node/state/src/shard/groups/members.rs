@@ -3,21 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use roost_base::types::{APP_GROUP, UserId};
+use roost_base::types::{APP_GROUP_PREFIX, UserId};
 use roost_proto::storage::{GroupEdit, GroupRow, JoinState, MemberRow, Outcome, Recipient, User};
 use roost_proto::v1::{Code, GroupMember, GroupNotice, GroupRole};
 
 use super::fan_out::{self, NOT_A_MEMBER};
 use super::group_receipts;
 use crate::shard::accounts::erasure;
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejected;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// The rows of a group, while a command works on them.
 #[derive(Clone, PartialEq)]
-pub(crate) struct Roster {
+pub(crate) struct GroupState {
     pub(crate) name: String,
     pub(crate) user: User,
     pub(crate) row: GroupRow,
@@ -25,7 +25,7 @@ pub(crate) struct Roster {
     numbers: BTreeMap<String, u64>,
 }
 
-pub(crate) fn is_person(user: &str) -> bool {
+pub(crate) fn is_individual(user: &str) -> bool {
     UserId::is_valid(user) && !UserId::is_group(user)
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn only_removes(edit: &GroupEdit) -> bool {
 }
 
 /// A member as others see it.
-pub fn shown_member(member: &MemberRow) -> GroupMember {
+pub fn to_group_member(member: &MemberRow) -> GroupMember {
     GroupMember {
         user: member.user.clone(),
         role: member.role,
@@ -46,10 +46,10 @@ pub fn shown_member(member: &MemberRow) -> GroupMember {
     }
 }
 
-impl Roster {
-    pub(crate) fn load(step: &Step<'_, '_>, name: &str, user: User) -> Result<Self, Error> {
-        let row: Option<GroupRow> = step.txn.row(&Key::Group(step.home(), name))?;
-        let members = fan_out::members(step, name)?;
+impl GroupState {
+    pub(crate) fn load(ctx: &ApplyContext<'_, '_>, name: &str, user: User) -> Result<Self, Error> {
+        let row: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.home(), name))?;
+        let members = fan_out::load_members(ctx, name)?;
         let numbers = members.iter();
         let numbers = numbers.map(|(number, member)| (member.user.clone(), *number));
         Ok(Self {
@@ -62,13 +62,13 @@ impl Roster {
     }
 
     /// A group without members. It continues from an erased one of the same address.
-    pub(crate) fn new(step: &Step<'_, '_>, name: &str) -> Result<Self, Error> {
+    pub(crate) fn new(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Self, Error> {
         let user = User {
             is_group: true,
-            ..erasure::new_user(step, name)?
+            ..erasure::new_user(ctx, name)?
         };
         let row = GroupRow {
-            next_member: step.sums.skipped_numbers + 1,
+            next_member: ctx.applied.skipped_numbers + 1,
             ..GroupRow::default()
         };
         Ok(Self {
@@ -80,15 +80,15 @@ impl Roster {
         })
     }
 
-    pub(crate) fn put_user(&self, step: &mut Step<'_, '_>) {
+    pub(crate) fn put_user(&self, ctx: &mut ApplyContext<'_, '_>) {
         if !self.members.is_empty() {
-            step.txn.put_user(&self.name, self.user.clone());
+            ctx.txn.put_user(&self.name, self.user.clone());
         }
     }
 
-    pub(crate) fn recipients(&self, is_one: impl Fn(u64) -> bool) -> Vec<Recipient> {
+    pub(crate) fn recipients(&self, is_included: impl Fn(u64) -> bool) -> Vec<Recipient> {
         let members = self.members.iter();
-        let members = members.filter(|(number, _)| is_one(**number));
+        let members = members.filter(|(number, _)| is_included(**number));
         let recipients = members.map(|(number, member)| Recipient {
             user: member.user.clone(),
             number: *number,
@@ -103,23 +103,23 @@ impl Roster {
     }
 
     /// The row of this member, if it is still the same one.
-    pub(crate) fn member(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
+    pub(crate) fn member_mut(&mut self, member: &Recipient) -> Option<&mut MemberRow> {
         let row = self.members.get_mut(&member.number)?;
         (row.user == member.user).then_some(row)
     }
 
     /// Owners may change everything, administrators everything but roles and owners. Others may leave.
-    pub(crate) fn check_right(&self, by: &str, edit: &GroupEdit) -> Result<(), Outcome> {
+    pub(crate) fn check_permission(&self, by: &str, edit: &GroupEdit) -> Result<(), Outcome> {
         let Some(role) = self.role(by) else {
             return Err(rejected(Code::NotFound, NOT_A_MEMBER));
         };
         let is_owner = |user: &String| self.role(user) == Some(GroupRole::Owner);
-        let may = match role {
+        let is_allowed = match role {
             GroupRole::Owner => true,
             GroupRole::Admin => edit.roles.is_empty() && !edit.remove.iter().any(is_owner),
             GroupRole::Member | GroupRole::Unspecified => false,
         };
-        if may || edit.only_removes(by) {
+        if is_allowed || edit.only_removes(by) {
             Ok(())
         } else {
             Err(rejected(
@@ -149,25 +149,25 @@ impl Roster {
         if !self.add(&add, by) {
             return false;
         }
-        for wanted in &edit.roles {
-            self.give(&wanted.user, wanted.role());
+        for requested in &edit.roles {
+            self.set_role(&requested.user, requested.role());
         }
-        self.find_owner();
+        self.ensure_owner();
         true
     }
 
     /// Adds users who are to be asked. False if there are too many.
     pub(crate) fn add(&mut self, users: &[&str], by: &str) -> bool {
         let taken: Vec<u64> = self.members.keys().copied().collect();
-        let mut places = group_receipts::free_places(taken.into_iter());
+        let mut slots = group_receipts::free_slots(taken.into_iter());
         for user in users {
-            if !is_person(user) || self.numbers.contains_key(*user) {
+            if !is_individual(user) || self.numbers.contains_key(*user) {
                 continue;
             }
-            let Some(place) = places.next() else {
+            let Some(slot) = slots.next() else {
                 return false;
             };
-            let number = group_receipts::number(self.row.next_member, place);
+            let number = group_receipts::member_number(self.row.next_member, slot);
             self.row.next_member += 1;
             let member = MemberRow {
                 user: (*user).to_owned(),
@@ -184,7 +184,7 @@ impl Roster {
     }
 
     /// Makes the only user the owner. The others need not be told of the one who adds them.
-    pub(crate) fn begin(&mut self) {
+    pub(crate) fn init_owner(&mut self) {
         for member in self.members.values_mut() {
             member.set_role(GroupRole::Owner);
             member.set_join_state(JoinState::Done);
@@ -192,7 +192,7 @@ impl Roster {
         }
     }
 
-    fn give(&mut self, user: &str, role: GroupRole) {
+    fn set_role(&mut self, user: &str, role: GroupRole) {
         let number = self.numbers.get(user);
         if let Some(member) = number.and_then(|number| self.members.get_mut(number))
             && role != GroupRole::Unspecified
@@ -209,9 +209,9 @@ impl Roster {
 
     /// Without an owner, the oldest administrator becomes one, or else the oldest member. Users who were only asked come last. A group
     /// of the app has no owner: only services change it.
-    pub(crate) fn find_owner(&mut self) {
+    pub(crate) fn ensure_owner(&mut self) {
         let mut members = self.members.values();
-        if self.name.starts_with(APP_GROUP)
+        if self.name.starts_with(APP_GROUP_PREFIX)
             || members.any(|member| member.role() == GroupRole::Owner)
         {
             return;
@@ -224,28 +224,28 @@ impl Roster {
     }
 
     /// What the members hear of a change. `None` if they hear nothing: users who were only asked are none of their business.
-    pub(crate) fn news_since(&self, before: &Self, told: GroupNotice) -> Option<GroupNotice> {
-        let is_known = |member: &&MemberRow| member.join_state() == JoinState::Done;
-        let gone = before.members.iter();
-        let gone = gone.filter(|(number, _)| !self.members.contains_key(number));
-        let removed = gone.map(|(_, member)| member).filter(is_known);
-        let given = self.members.iter().filter(|(number, member)| {
+    pub(crate) fn notice_since(&self, before: &Self, notice: GroupNotice) -> Option<GroupNotice> {
+        let is_announced = |member: &&MemberRow| member.join_state() == JoinState::Done;
+        let departed = before.members.iter();
+        let departed = departed.filter(|(number, _)| !self.members.contains_key(number));
+        let removed = departed.map(|(_, member)| member).filter(is_announced);
+        let role_changes = self.members.iter().filter(|(number, member)| {
             let before = before.members.get(number);
             before.is_some_and(|before| before.role != member.role)
         });
-        let roles = given
+        let roles = role_changes
             .map(|(_, member)| member)
-            .filter(is_known)
-            .map(shown_member);
-        let told = GroupNotice {
+            .filter(is_announced)
+            .map(to_group_member);
+        let notice = GroupNotice {
             removed: removed.map(|member| member.user.clone()).collect(),
             roles: roles.collect(),
-            ..told
+            ..notice
         };
-        let is_news = told.has_new_avatar
-            || !(told.removed.is_empty() && told.roles.is_empty())
+        let has_changes = notice.has_new_avatar
+            || !(notice.removed.is_empty() && notice.roles.is_empty())
             || self.row.name != before.row.name
             || self.row.only_admins_post != before.row.only_admins_post;
-        is_news.then_some(told)
+        has_changes.then_some(notice)
     }
 }

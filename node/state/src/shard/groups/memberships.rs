@@ -4,14 +4,14 @@
 //! user's contact list can fill at most half of the user's groups, and each person at most as much as that leaves free.
 
 use bytes::Bytes;
-use roost_base::limits::Bound;
+use roost_base::limits::FairShare;
 use roost_base::types::UserHash;
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{AccountRow, GroupResponse, MembershipRow, Number, Recipient, User};
 use roost_proto::v1::{Contact, Cursor, GroupNotice};
 
 use crate::shard::accounts::settings;
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::recovery::seq_gaps;
 use crate::storage::keys::{self, Key};
@@ -21,7 +21,7 @@ use crate::storage::{Column, Error, value};
 const GROUPS_MAX: u32 = 1000;
 
 /// To how many of them strangers can have added the user.
-const OF_STRANGERS_MAX: u32 = GROUPS_MAX / 2;
+const STRANGER_GROUPS_MAX: u32 = GROUPS_MAX / 2;
 
 /// A member, as its group names it.
 pub(crate) struct Member<'a> {
@@ -29,62 +29,62 @@ pub(crate) struct Member<'a> {
     pub(crate) number: u64,
     pub(crate) group: &'a str,
     /// The place of the group's message about this member.
-    pub(crate) place: Cursor,
+    pub(crate) message_ref: Cursor,
 }
 
 impl Member<'_> {
     /// The user's row for the group. `None` if the user is no member, or is one again under another number.
-    fn row(&self, step: &mut Step<'_, '_>) -> Result<Option<MembershipRow>, Error> {
-        let user: Option<&User> = step.txn.look(&Key::User(step.home(), self.user))?;
+    fn row(&self, ctx: &mut ApplyContext<'_, '_>) -> Result<Option<MembershipRow>, Error> {
+        let user: Option<&User> = ctx.txn.hot_ref(&Key::User(ctx.home(), self.user))?;
         if user.is_none_or(|user| user.removed) {
             // The account is being erased.
             return Ok(None);
         }
-        let row: Option<MembershipRow> = step.txn.row(&self.key(step))?;
+        let row: Option<MembershipRow> = ctx.txn.row(&self.key(ctx))?;
         let is_same = |row: &MembershipRow| {
-            (row.number, row.incarnation) == (self.number, self.place.incarnation)
+            (row.number, row.incarnation) == (self.number, self.message_ref.incarnation)
         };
         Ok(row.filter(is_same))
     }
 
-    fn key(&self, step: &Step<'_, '_>) -> Key<'_> {
-        Key::Membership(step.home(), self.user, self.group)
+    fn key(&self, ctx: &ApplyContext<'_, '_>) -> Key<'_> {
+        Key::Membership(ctx.home(), self.user, self.group)
     }
 }
 
 /// Makes a user a member of a group, unless there is no such account, or it does not want that.
 /// Returns the membership.
-pub(crate) fn begin(
-    step: &mut Step<'_, '_>,
+pub(crate) fn join(
+    ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
-    told: Option<&GroupNotice>,
+    notice: Option<&GroupNotice>,
 ) -> Result<Option<MembershipRow>, Error> {
-    let (Some(told), Some(user)) = (told, step.account(member.user)?) else {
+    let (Some(notice), Some(user)) = (notice, ctx.account(member.user)?) else {
         return Ok(None);
     };
-    if let Some(row) = member.row(step)? {
+    if let Some(row) = member.row(ctx)? {
         return Ok(Some(row));
     }
-    if settings::has_blocked(step, member.user, &user, &told.by)? {
+    if settings::has_blocked(ctx, member.user, &user, &notice.by)? {
         return Ok(None);
     }
-    insert(step, member, &user, told, member.place.seq)
+    insert(ctx, member, &user, notice, member.message_ref.seq)
 }
 
 /// Whether a user is a member. A notice brings the group's name.
-pub(crate) fn goes_on(
-    step: &mut Step<'_, '_>,
+pub(crate) fn refresh(
+    ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
-    told: Option<&GroupNotice>,
+    notice: Option<&GroupNotice>,
 ) -> Result<bool, Error> {
-    let Some(mut row) = member.row(step)? else {
+    let Some(mut row) = member.row(ctx)? else {
         return Ok(false);
     };
-    if let Some(told) = told
-        && told.name != row.name
+    if let Some(notice) = notice
+        && notice.name != row.name
     {
-        row.name.clone_from(&told.name);
-        step.txn.put_row(&member.key(step), &row);
+        row.name.clone_from(&notice.name);
+        ctx.txn.put_row(&member.key(ctx), &row);
     }
     Ok(true)
 }
@@ -94,44 +94,44 @@ pub(crate) fn goes_on(
 /// Returns `None` if this shard's state includes `joined_at`. The membership has then ended, and it
 /// is the group's shard that has lost the removal.
 pub(crate) fn rejoin(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
     joined_at: Option<Cursor>,
-    told: Option<&GroupNotice>,
+    notice: Option<&GroupNotice>,
 ) -> Result<Option<MembershipRow>, Error> {
-    let (Some(joined_at), Some(user)) = (joined_at, step.account(member.user)?) else {
+    let (Some(joined_at), Some(user)) = (joined_at, ctx.account(member.user)?) else {
         return Ok(None);
     };
-    if joined_at.incarnation != user.incarnation || !seq_gaps::contains(&user, joined_at) {
+    if joined_at.incarnation != user.incarnation || !seq_gaps::is_lost(&user, joined_at) {
         return Ok(None);
     }
     // The user has accepted the inviter before. Without a notice, the reconciliation sets the name.
-    let told = GroupNotice {
-        name: told.map(|told| told.name.clone()).unwrap_or_default(),
+    let notice = GroupNotice {
+        name: notice.map(|notice| notice.name.clone()).unwrap_or_default(),
         by: member.user.to_owned(),
         ..GroupNotice::default()
     };
     insert(
-        step,
+        ctx,
         member,
         &user,
-        &told,
-        member.place.seq.saturating_sub(1),
+        &notice,
+        member.message_ref.seq.saturating_sub(1),
     )
 }
 
 /// Ends the membership of a user. False if the user was no member.
-pub(crate) fn end(step: &mut Step<'_, '_>, member: &Member<'_>) -> Result<bool, Error> {
-    let row = member.row(step)?;
+pub(crate) fn leave(ctx: &mut ApplyContext<'_, '_>, member: &Member<'_>) -> Result<bool, Error> {
+    let row = member.row(ctx)?;
     if let Some(row) = &row {
-        remove(step, member, row)?;
+        remove(ctx, member, row)?;
     }
     Ok(row.is_some())
 }
 
 /// Tells all groups of a user that its account ends. The rows are deleted with the account.
-pub(crate) fn leave_all(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error> {
-    let left = all(step, name)?.into_iter().map(|(group, row)| {
+pub(crate) fn leave_all(ctx: &mut ApplyContext<'_, '_>, name: &str) -> Result<(), Error> {
+    let responses = load_all(ctx, name)?.into_iter().map(|(group, row)| {
         let response = GroupResponse {
             incarnation: row.incarnation,
             absent: vec![recipient(name, &row)],
@@ -139,15 +139,18 @@ pub(crate) fn leave_all(step: &mut Step<'_, '_>, name: &str) -> Result<(), Error
         };
         (group, Content::GroupResponse(response))
     });
-    let has_room = outbox::owe(step, left.collect())?;
-    debug_assert!(has_room, "answers to groups always have room");
+    let has_capacity = outbox::enqueue_receipts(ctx, responses.collect())?;
+    debug_assert!(has_capacity, "answers to groups always have room");
     Ok(())
 }
 
 /// Returns all memberships of a user, each with the address of its group.
-pub(crate) fn all(step: &Step<'_, '_>, name: &str) -> Result<Vec<(String, MembershipRow)>, Error> {
+pub(crate) fn load_all(
+    ctx: &ApplyContext<'_, '_>,
+    name: &str,
+) -> Result<Vec<(String, MembershipRow)>, Error> {
     let mut memberships = Vec::new();
-    for row in step.txn.scan(keys::memberships_of(step.home(), name)) {
+    for row in ctx.txn.scan(keys::memberships_of(ctx.home(), name)) {
         let (key, bytes) = row?;
         if let Key::Membership(_, _, group) = Key::decode(Column::State, &key)? {
             memberships.push((group.to_owned(), value::decode("membership", &key, bytes)?));
@@ -167,23 +170,23 @@ pub(crate) fn recipient(name: &str, row: &MembershipRow) -> Recipient {
 
 /// Stores a new membership and returns it. Returns `None` if the user has no room for it.
 fn insert(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     member: &Member<'_>,
     user: &User,
-    told: &GroupNotice,
+    notice: &GroupNotice,
     read_seq: u64,
 ) -> Result<Option<MembershipRow>, Error> {
     // Under another number the user was a member of a group that the cluster has lost.
-    if let Some(former) = step.txn.row(&member.key(step))? {
-        remove(step, member, &former)?;
+    if let Some(stale) = ctx.txn.row(&member.key(ctx))? {
+        remove(ctx, member, &stale)?;
     }
-    let Some(row) = count_in(step, member.user, &told.by)? else {
+    let Some(row) = reserve_quota(ctx, member.user, &notice.by)? else {
         return Ok(None);
     };
     let row = MembershipRow {
-        name: told.name.clone(),
+        name: notice.name.clone(),
         number: member.number,
-        incarnation: member.place.incarnation,
+        incarnation: member.message_ref.incarnation,
         read_seq,
         joined_at: Some(Cursor {
             incarnation: user.incarnation,
@@ -191,39 +194,50 @@ fn insert(
         }),
         ..row
     };
-    step.txn.put_row(&member.key(step), &row);
+    ctx.txn.put_row(&member.key(ctx), &row);
     Ok(Some(row))
 }
 
 /// Counts one more group for a user, to which `by` has added it. `None` if there is no room.
-fn count_in(step: &mut Step<'_, '_>, name: &str, by: &str) -> Result<Option<MembershipRow>, Error> {
-    let mut account = settings::row(step, name)?;
-    let groups = bound(GROUPS_MAX, account.groups);
+fn reserve_quota(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    by: &str,
+) -> Result<Option<MembershipRow>, Error> {
+    let mut account = settings::load(ctx, name)?;
+    let groups = fair_share(GROUPS_MAX, account.groups);
     if by == name {
         account.groups += 1;
-        let row = groups.has_room(1).then(MembershipRow::default);
+        let row = groups.has_capacity(1).then(MembershipRow::default);
         if row.is_some() {
-            settings::put(step, name, &account);
+            settings::put(ctx, name, &account);
         }
         return Ok(row);
     }
-    let contact: Option<Contact> = step.txn.row(&Key::Contact(step.home(), name, by))?;
+    let contact: Option<Contact> = ctx.txn.row(&Key::Contact(ctx.home(), name, by))?;
     let is_by_stranger = !contact.is_some_and(|contact| contact.is_listed);
-    let inviter = step.hash(by);
-    let key = Key::InviterShare(step.home(), name, inviter);
-    let Number { number: held } = step.txn.row(&key)?.unwrap_or_default();
+    let inviter = ctx.user_hash(by);
+    let key = Key::InviterShare(ctx.home(), name, inviter);
+    let Number {
+        number: inviter_count,
+    } = ctx.txn.row(&key)?.unwrap_or_default();
     let shared = if is_by_stranger {
-        bound(OF_STRANGERS_MAX, account.groups_of_strangers)
+        fair_share(STRANGER_GROUPS_MAX, account.groups_of_strangers)
     } else {
         groups
     };
-    if !(groups.has_room(1) && shared.has_room(1) && shared.allows(held, 1)) {
+    if !(groups.has_capacity(1) && shared.has_capacity(1) && shared.allows(inviter_count, 1)) {
         return Ok(None);
     }
     account.groups += 1;
     account.groups_of_strangers += u32::from(is_by_stranger);
-    settings::put(step, name, &account);
-    step.txn.put_row(&key, &Number { number: held + 1 });
+    settings::put(ctx, name, &account);
+    ctx.txn.put_row(
+        &key,
+        &Number {
+            number: inviter_count + 1,
+        },
+    );
     Ok(Some(MembershipRow {
         by: Bytes::copy_from_slice(&inviter.0),
         is_by_stranger,
@@ -232,30 +246,41 @@ fn count_in(step: &mut Step<'_, '_>, name: &str, by: &str) -> Result<Option<Memb
 }
 
 /// Deletes a user's row for a group, and all that counts it.
-fn remove(step: &mut Step<'_, '_>, member: &Member<'_>, row: &MembershipRow) -> Result<(), Error> {
+fn remove(
+    ctx: &mut ApplyContext<'_, '_>,
+    member: &Member<'_>,
+    row: &MembershipRow,
+) -> Result<(), Error> {
     let name = member.user;
-    step.txn.delete_row(&member.key(step));
-    let account = settings::row(step, name)?;
+    ctx.txn.delete_row(&member.key(ctx));
+    let account = settings::load(ctx, name)?;
     let account = AccountRow {
         groups: account.groups - 1,
         groups_of_strangers: account.groups_of_strangers - u32::from(row.is_by_stranger),
         ..account
     };
-    settings::put(step, name, &account);
+    settings::put(ctx, name, &account);
     if let Ok(inviter) = <[u8; 16]>::try_from(&row.by[..]) {
-        let key = Key::InviterShare(step.home(), name, UserHash(inviter));
-        let Number { number: held } = step.txn.row(&key)?.unwrap_or_default();
-        match held {
-            0 | 1 => step.txn.delete_row(&key),
-            _ => step.txn.put_row(&key, &Number { number: held - 1 }),
+        let key = Key::InviterShare(ctx.home(), name, UserHash(inviter));
+        let Number {
+            number: inviter_count,
+        } = ctx.txn.row(&key)?.unwrap_or_default();
+        match inviter_count {
+            0 | 1 => ctx.txn.delete_row(&key),
+            _ => ctx.txn.put_row(
+                &key,
+                &Number {
+                    number: inviter_count - 1,
+                },
+            ),
         }
     }
     Ok(())
 }
 
-fn bound(max: u32, taken: u32) -> Bound {
-    Bound {
+fn fair_share(max: u32, used: u32) -> FairShare {
+    FairShare {
         max: max.into(),
-        taken: taken.into(),
+        used: used.into(),
     }
 }

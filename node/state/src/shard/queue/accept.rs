@@ -7,24 +7,24 @@
 //! They are forgotten earlier if the device has sent too many messages since ([`dedup_quota`]).
 
 use roost_base::failpoints;
-use roost_base::failpoints::Break;
-use roost_base::types::{UserId, check_message_id};
+use roost_base::failpoints::Failpoint;
+use roost_base::types::{UserId, validate_message_id};
 use roost_proto::storage::{
-    DedupEntry as StoredAnswer, DedupUsage, GroupRow, Outcome, Send, SendItem, SendOutcome, Sender,
-    User, outcome,
+    DedupEntry as StoredResponse, DedupUsage, GroupRow, Outcome, Send, SendItem, SendOutcome,
+    Sender, User, outcome,
 };
 use roost_proto::v1::{Code, Cursor, Envelope, Error as Rejection, SendResponse, Status};
 
 use super::dedup::PairId;
-use super::eviction::Vacancy;
+use super::eviction::Capacity;
 use super::{
     dedup, dedup_quota, delivery_receipts, entries, eviction, producers, read_marks, redaction,
 };
 use crate::shard::accounts::{lookup_budget, media, settings};
-use crate::shard::engine::apply_context::{CLOCK_AHEAD_MAX_MS, DAY_MS, Step};
-use crate::shard::engine::effects::SenderFill;
+use crate::shard::engine::apply_context::{ApplyContext, CLOCK_AHEAD_MAX_MS, DAY_MS};
+use crate::shard::engine::effects::SenderUsage;
 use crate::shard::engine::outbox;
-use crate::shard::engine::rejection::{rejected_for, rejection, retry_later};
+use crate::shard::engine::rejection::{rejected_with, rejection, retry_later};
 use crate::shard::engine::row_cache::RowIndex;
 use crate::shard::groups::{fan_out, group_receipts};
 use crate::shard::recovery::seq_gaps;
@@ -33,7 +33,7 @@ use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// Takes messages of one sender device to one recipient, in order.
-pub(crate) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Error> {
+pub(crate) fn send(ctx: &mut ApplyContext<'_, '_>, send: &Send) -> Result<Outcome, Error> {
     let (mut responses, mut has_no_account) = (Vec::with_capacity(send.items.len()), false);
     if !UserId::is_valid(&send.from) {
         let invalid = || rejection(Code::Invalid, "no valid sender");
@@ -43,19 +43,19 @@ pub(crate) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Erro
                 .map(|item| reject(item, &send.to, invalid())),
         );
     } else {
-        let mut pair = PairRows::load(step, send)?;
+        let mut pair = PairRows::load(ctx, send)?;
         // This precedes every other check, so that none of them can reveal the account.
         if send.is_restricted && !pair.sender.has_accepted {
-            pair.store(step);
-            return Ok(rejected_for(lookup_budget::too_many_lookups(0)));
+            pair.store(ctx);
+            return Ok(rejected_with(lookup_budget::too_many_lookups(0)));
         }
         let is_missing = pair.recipient.as_ref().is_none_or(|user| user.removed);
         has_no_account = is_missing && !UserId::is_group(&send.to);
         for item in &send.items {
-            responses.push(pair.take(step, item)?);
+            responses.push(pair.handle_item(ctx, item)?);
         }
         if pair.recipient.as_ref().is_some_and(|user| user.is_group) {
-            let group: Option<GroupRow> = step.txn.row(&Key::Group(step.home(), &send.to))?;
+            let group: Option<GroupRow> = ctx.txn.row(&Key::Group(ctx.home(), &send.to))?;
             let last_removal_seq = group.map_or(0, |group| group.last_removal_seq);
             let is_accepted = |it: &&mut SendResponse| {
                 matches!(
@@ -67,7 +67,7 @@ pub(crate) fn send(step: &mut Step<'_, '_>, send: &Send) -> Result<Outcome, Erro
                 response.last_removal_seq = last_removal_seq;
             }
         }
-        pair.store(step);
+        pair.store(ctx);
     }
     Ok(Outcome::from(outcome::Outcome::Send(SendOutcome {
         responses,
@@ -84,25 +84,25 @@ struct PairRows<'a> {
     recipient: Option<User>,
     sender: Sender,
     usage: DedupUsage,
-    places: (RowIndex<User>, RowIndex<Sender>, RowIndex<DedupUsage>),
+    slots: (RowIndex<User>, RowIndex<Sender>, RowIndex<DedupUsage>),
     /// Set once a message to a group is taken.
-    writer: Option<fan_out::Writer>,
+    group_sender: Option<fan_out::GroupSender>,
     /// The sender's other devices get a copy of each accepted message.
     copies: bool,
     changed: bool,
 }
 
 impl<'a> PairRows<'a> {
-    fn load(step: &mut Step<'_, '_>, send: &'a Send) -> Result<Self, Error> {
-        let home = step.home();
-        let id = PairId::new(step.secret, &send.to, &send.from, send.device);
-        let (of_user, recipient) = step.txn.take_hot(&Key::User(home, &send.to))?;
-        let (of_sender, sender) = step.txn.take_hot(&id.key(home))?;
-        let (of_usage, usage) = step.txn.take_hot(&id.usage_key(home))?;
+    fn load(ctx: &mut ApplyContext<'_, '_>, send: &'a Send) -> Result<Self, Error> {
+        let home = ctx.home();
+        let id = PairId::new(ctx.secret, &send.to, &send.from, send.device);
+        let (user_slot, recipient) = ctx.txn.take_hot(&Key::User(home, &send.to))?;
+        let (sender_slot, sender) = ctx.txn.take_hot(&id.key(home))?;
+        let (usage_slot, usage) = ctx.txn.take_hot(&id.usage_key(home))?;
         let (mut sender, mut usage) = (sender.unwrap_or_default(), usage.unwrap_or_default());
-        let mut changed = dedup_quota::prune(step, &mut usage);
-        changed |= dedup::forget_before(&mut sender, dedup_quota::first_remembered(step, &usage));
-        changed |= producers::prune(step, &mut sender.producers);
+        let mut changed = dedup_quota::prune(ctx, &mut usage);
+        changed |= dedup::prune_before(&mut sender, dedup_quota::first_retained(ctx, &usage));
+        changed |= producers::prune(ctx, &mut sender.producers);
         Ok(Self {
             id,
             from: &send.from,
@@ -110,8 +110,8 @@ impl<'a> PairRows<'a> {
             recipient,
             sender,
             usage,
-            places: (of_user, of_sender, of_usage),
-            writer: None,
+            slots: (user_slot, sender_slot, usage_slot),
+            group_sender: None,
             // A message to oneself reaches all devices anyway.
             copies: send.copies && send.from != send.to,
             changed,
@@ -119,29 +119,33 @@ impl<'a> PairRows<'a> {
     }
 
     /// Puts the rows back. If all messages got a retryable rejection, at most forgotten or evicted data has been removed.
-    fn store(self, step: &mut Step<'_, '_>) {
+    fn store(self, ctx: &mut ApplyContext<'_, '_>) {
         if self.changed {
             let queue = self.recipient.as_ref();
-            step.effects.senders.push(SenderFill {
-                ids: dedup_quota::ids(&self.usage),
-                chains: self.sender.producers.len(),
+            ctx.effects.senders.push(SenderUsage {
+                dedup_entries: dedup_quota::id_count(&self.usage),
+                producers: self.sender.producers.len(),
                 queue_entries: queue.map_or(0, |user| user.entries),
                 queue_bytes: queue.map_or(0, |user| user.bytes),
             });
         }
-        let (of_user, of_sender, of_usage) = self.places;
-        step.txn.put_back(of_sender, self.sender, self.changed);
-        step.txn.put_back(of_usage, self.usage, self.changed);
+        let (user_slot, sender_slot, usage_slot) = self.slots;
+        ctx.txn.put_back(sender_slot, self.sender, self.changed);
+        ctx.txn.put_back(usage_slot, self.usage, self.changed);
         if let Some(user) = self.recipient {
-            step.txn.put_back(of_user, user, self.changed);
+            ctx.txn.put_back(user_slot, user, self.changed);
         }
     }
 
     /// Answers one message. A known id gets its stored answer. Otherwise this checks the order and the sending time, makes room
     /// for the id, and accepts or rejects the message.
-    fn take(&mut self, step: &mut Step<'_, '_>, item: &SendItem) -> Result<SendResponse, Error> {
-        if let Some(place) = item.status_of {
-            return self.tell_status(step, item, place);
+    fn handle_item(
+        &mut self,
+        ctx: &mut ApplyContext<'_, '_>,
+        item: &SendItem,
+    ) -> Result<SendResponse, Error> {
+        if let Some(message_ref) = item.status_of {
+            return self.query_status(ctx, item, message_ref);
         }
         if !is_valid(item) {
             let invalid = rejection(
@@ -150,81 +154,81 @@ impl<'a> PairRows<'a> {
             );
             return Ok(reject(item, self.to, invalid));
         }
-        let known = self.remembered(step, &item.id)?;
-        let old_part = known.as_ref().map(|(part, _)| *part);
-        if let Some((_, row)) = known {
-            let expected = producers::expected(&self.sender.producers, item);
-            let is_its_turn = item.position == expected.unwrap_or(1);
-            if !is_its_turn || !self.recipient_exists_now(&row) {
+        let existing = self.find_duplicate(ctx, &item.id)?;
+        let old_segment = existing.as_ref().map(|(segment, _)| *segment);
+        if let Some((_, row)) = existing {
+            let expected = producers::expected_position(&self.sender.producers, item);
+            let is_next = item.position == expected.unwrap_or(1);
+            if !is_next || !self.recipient_exists_now(&row) {
                 // The client has sent this id again in a new chain, or deliberately uses an old id. The position is
                 // taken, so that the next message of the chain can follow.
-                if is_its_turn {
-                    producers::advance(step, &mut self.sender.producers, item);
+                if is_next {
+                    producers::advance(ctx, &mut self.sender.producers, item);
                     self.changed = true;
                 }
-                return self.stored_answer(step, item, row);
+                return self.stored_response(ctx, item, row);
             }
         }
-        let ready = self.check_turn(step, item);
-        if let Err(rejected) = ready.and_then(|()| self.make_room_for_id(step)) {
-            return Ok(reject(item, self.to, rejected));
+        let ready = self.check_order(ctx, item);
+        if let Err(error) = ready.and_then(|()| self.ensure_dedup_capacity(ctx)) {
+            return Ok(reject(item, self.to, error));
         }
-        match self.accept(step, item)? {
-            Err(rejected) if rejected.retryable => Ok(reject(item, self.to, rejected)),
-            result => self.consume(step, item, result, old_part),
+        match self.accept(ctx, item)? {
+            Err(error) if error.retryable => Ok(reject(item, self.to, error)),
+            result => self.consume(ctx, item, result, old_segment),
         }
     }
 
     /// Answers a question for the status of an accepted message. This changes nothing.
-    fn tell_status(
+    fn query_status(
         &self,
-        step: &Step<'_, '_>,
+        ctx: &ApplyContext<'_, '_>,
         item: &SendItem,
-        place: Cursor,
+        message_ref: Cursor,
     ) -> Result<SendResponse, Error> {
-        let known = match check_message_id(&item.id) {
-            Ok(()) => self.remembered(step, &item.id)?,
+        let existing = match validate_message_id(&item.id) {
+            Ok(()) => self.find_duplicate(ctx, &item.id)?,
             Err(_) => None,
         };
-        let is_lost = |user: &User| seq_gaps::contains(user, place);
-        match known {
-            Some((_, row)) => self.stored_answer(step, item, row),
+        let is_lost = |user: &User| seq_gaps::is_lost(user, message_ref);
+        match existing {
+            Some((_, row)) => self.stored_response(ctx, item, row),
             None if self.recipient.as_ref().is_some_and(is_lost) => {
-                let row = StoredAnswer {
-                    message_ref: Some(place),
-                    ..StoredAnswer::default()
+                let row = StoredResponse {
+                    message_ref: Some(message_ref),
+                    ..StoredResponse::default()
                 };
-                Ok(answer(item, self.to, Status::Expired, row))
+                Ok(build_response(item, self.to, Status::Expired, row))
             }
-            None => Ok(reject(item, self.to, forgotten())),
+            None => Ok(reject(item, self.to, id_too_old())),
         }
     }
 
-    fn remembered(
+    fn find_duplicate(
         &self,
-        step: &Step<'_, '_>,
+        ctx: &ApplyContext<'_, '_>,
         id: &str,
-    ) -> Result<Option<(u64, StoredAnswer)>, Error> {
-        if failpoints::on(Break::NoDedup) {
+    ) -> Result<Option<(u64, StoredResponse)>, Error> {
+        if failpoints::on(Failpoint::NoDedup) {
             return Ok(None);
         }
-        dedup::find(step.txn, self.id, &self.sender, id, step.today())
+        dedup::find(ctx.txn, self.id, &self.sender, id, ctx.today())
     }
 
     /// Whether a message was rejected only because its recipient had no account, and the account exists now.
-    fn recipient_exists_now(&self, row: &StoredAnswer) -> bool {
+    fn recipient_exists_now(&self, row: &StoredResponse) -> bool {
         let error = row.error.as_ref();
         let exists = self.recipient.as_ref().is_some_and(|user| !user.removed);
         exists && error.is_some_and(|error| error.code() == Code::NotFound)
     }
 
     /// Rejects an item that is not at its chain's next position, or whose sending time is too far in the future.
-    fn check_turn(&self, step: &Step<'_, '_>, item: &SendItem) -> Result<(), Rejection> {
-        if failpoints::on(Break::NoOrder) {
+    fn check_order(&self, ctx: &ApplyContext<'_, '_>, item: &SendItem) -> Result<(), Rejection> {
+        if failpoints::on(Failpoint::NoOrder) {
             return Ok(());
         }
         producers::check(&self.sender.producers, item)?;
-        if item.sent_at_ms > step.clients_now().saturating_add(CLOCK_AHEAD_MAX_MS) {
+        if item.sent_at_ms > ctx.client_now().saturating_add(CLOCK_AHEAD_MAX_MS) {
             return Err(retry_later(
                 Code::ClockAhead,
                 "the sending time is in the future: check the device's clock",
@@ -233,17 +237,17 @@ impl<'a> PairRows<'a> {
         Ok(())
     }
 
-    fn make_room_for_id(&mut self, step: &mut Step<'_, '_>) -> Result<(), Rejection> {
-        let oldest = |usage: &DedupUsage| usage.segments.first().map(|part| part.segment);
+    fn ensure_dedup_capacity(&mut self, ctx: &mut ApplyContext<'_, '_>) -> Result<(), Rejection> {
+        let oldest = |usage: &DedupUsage| usage.segments.first().map(|segment| segment.segment);
         let before = oldest(&self.usage);
-        let has_room =
-            dedup_quota::forget_oldest_ids(step, self.id.sender, self.id.device, &mut self.usage);
+        let has_capacity =
+            dedup_quota::evict_oldest(ctx, self.id.sender, self.id.device, &mut self.usage);
         if oldest(&self.usage) != before {
-            let first = dedup_quota::first_remembered(step, &self.usage);
-            dedup::forget_before(&mut self.sender, first);
+            let first = dedup_quota::first_retained(ctx, &self.usage);
+            dedup::prune_before(&mut self.sender, first);
             self.changed = true;
         }
-        has_room.then_some(()).ok_or_else(|| {
+        has_capacity.then_some(()).ok_or_else(|| {
             retry_later(
                 Code::Overloaded,
                 "this device has too many remembered ids, and some have a sending time in the future",
@@ -255,7 +259,7 @@ impl<'a> PairRows<'a> {
     /// rejection.
     fn accept(
         &mut self,
-        step: &mut Step<'_, '_>,
+        ctx: &mut ApplyContext<'_, '_>,
         item: &SendItem,
     ) -> Result<Result<Cursor, Rejection>, Error> {
         if item.rejection() != Code::Unspecified {
@@ -264,24 +268,24 @@ impl<'a> PairRows<'a> {
                 "the message is out of the server's bounds",
             )));
         }
-        if item.sent_at_ms < oldest_id_ms(step) || item.sent_at_ms <= self.usage.evicted_ms {
-            return Ok(Err(forgotten()));
+        if item.sent_at_ms < oldest_accepted_ms(ctx) || item.sent_at_ms <= self.usage.evicted_ms {
+            return Ok(Err(id_too_old()));
         }
         if !UserId::is_group(self.to)
-            && let Err(rejected) = redaction::check(self.from, item)
+            && let Err(error) = redaction::authorize(self.from, item)
         {
-            return Ok(Err(rejected));
+            return Ok(Err(error));
         }
         let Some(user) = self.recipient.as_ref().filter(|user| !user.removed) else {
             return Ok(Err(rejection(Code::NotFound, "no such user")));
         };
         let removal = item.last_removal.as_deref();
-        if user.is_group && removal.is_some_and(|&removal| seq_gaps::contains(user, removal)) {
-            let why = "a restore has brought back a member who was removed before this message";
-            return Ok(Err(rejection(Code::Forbidden, why)));
+        if user.is_group && removal.is_some_and(|&removal| seq_gaps::is_lost(user, removal)) {
+            let reason = "a restore has brought back a member who was removed before this message";
+            return Ok(Err(rejection(Code::Forbidden, reason)));
         }
-        let is_dropped = settings::has_blocked(step, self.to, user, self.from)?;
-        let place = Cursor {
+        let is_dropped = settings::has_blocked(ctx, self.to, user, self.from)?;
+        let message_ref = Cursor {
             incarnation: user.incarnation,
             seq: if is_dropped {
                 DROPPED_SEQ
@@ -301,8 +305,8 @@ impl<'a> PairRows<'a> {
             ..Envelope::default()
         };
         // The shard of a file's owner stores the file. It must learn where the file was sent, and that its message is deleted.
-        let copies = self.copies || self.from != self.to && media::concerns_file(&envelope);
-        if copies && !outbox::has_room_for_copy(step, &envelope)? {
+        let copies = self.copies || self.from != self.to && media::may_affect_file(&envelope);
+        if copies && !outbox::has_capacity_for_copy(ctx, &envelope)? {
             return Ok(Err(retry_later(
                 Code::Overloaded,
                 "too many copies of messages wait for the shard of their sender",
@@ -310,51 +314,51 @@ impl<'a> PairRows<'a> {
         }
         let copy = copies.then(|| Envelope {
             to: self.to.to_owned(),
-            message_ref: Some(place),
+            message_ref: Some(message_ref),
             ..envelope.clone()
         });
-        if !is_dropped && let Err(rejected) = self.append(step, envelope, item.ttl_ms)? {
-            return Ok(Err(rejected));
+        if !is_dropped && let Err(error) = self.append(ctx, envelope, item.ttl_ms)? {
+            return Ok(Err(error));
         }
         if let Some(copy) = copy {
-            outbox::copy(step, copy, item.ttl_ms)?;
+            outbox::enqueue_copy(ctx, copy, item.ttl_ms)?;
         }
-        Ok(Ok(place))
+        Ok(Ok(message_ref))
     }
 
     /// Adds an entry to the recipient's queue, or gives the reason why there is no room.
     fn append(
         &mut self,
-        step: &mut Step<'_, '_>,
+        ctx: &mut ApplyContext<'_, '_>,
         envelope: Envelope,
         ttl_ms: u64,
     ) -> Result<Result<(), Rejection>, Error> {
         let user = self.recipient.as_mut().expect("the caller has found it");
         if user.is_group {
-            let writer = match &mut self.writer {
-                Some(writer) => writer,
-                none => none.insert(fan_out::Writer::load(step, self.to, self.from)?),
+            let group_sender = match &mut self.group_sender {
+                Some(group_sender) => group_sender,
+                none => none.insert(fan_out::GroupSender::load(ctx, self.to, self.from)?),
             };
-            return fan_out::post(step, self.to, user, writer, envelope, ttl_ms);
+            return fan_out::post(ctx, self.to, user, group_sender, envelope, ttl_ms);
         }
         let bytes = entries::entry_bytes(&envelope);
         let before = user.entries;
-        let room = eviction::make(step, self.to, user, self.id.sender, bytes)?;
+        let capacity = eviction::ensure_capacity(ctx, self.to, user, self.id.sender, bytes)?;
         // Entries may have been evicted even if the message is rejected.
         self.changed |= user.entries != before;
-        let counted = match room {
-            Vacancy::Free { counted } => counted,
-            Vacancy::Later => {
+        let counted = match capacity {
+            Capacity::Available { counted } => counted,
+            Capacity::RetryLater => {
                 return Ok(Err(retry_later(
                     Code::Overloaded,
                     "entries of the queue are being deleted",
                 )));
             }
-            Vacancy::None(code) => return Ok(Err(no_room(code))),
+            Capacity::Exhausted(code) => return Ok(Err(queue_full(code))),
         };
-        redaction::withdraw(step, self.to, user, &envelope)?;
+        redaction::redact(ctx, self.to, user, &envelope)?;
         entries::append(
-            step,
+            ctx,
             self.to,
             user,
             envelope,
@@ -367,92 +371,97 @@ impl<'a> PairRows<'a> {
     /// Takes the position and stores the answer. This replaces an answer that was stored under the part `old_part`.
     fn consume(
         &mut self,
-        step: &mut Step<'_, '_>,
+        ctx: &mut ApplyContext<'_, '_>,
         item: &SendItem,
         result: Result<Cursor, Rejection>,
-        old_part: Option<u64>,
+        old_segment: Option<u64>,
     ) -> Result<SendResponse, Error> {
-        let row = StoredAnswer {
+        let row = StoredResponse {
             message_ref: result.as_ref().ok().copied(),
             error: result.err(),
             expired: false,
         };
         self.sender.has_accepted |= row.message_ref.is_some();
-        let part = dedup_quota::count(step, &mut self.usage, item.sent_at_ms, old_part);
-        let (id, answer_row) = ((part, &item.id[..]), row.clone());
-        dedup::remember(step, self.id, &mut self.sender, id, answer_row, old_part);
-        producers::advance(step, &mut self.sender.producers, item);
+        let segment = dedup_quota::record_id(ctx, &mut self.usage, item.sent_at_ms, old_segment);
+        let (id, stored_row) = ((segment, &item.id[..]), row.clone());
+        dedup::insert(ctx, self.id, &mut self.sender, id, stored_row, old_segment);
+        producers::advance(ctx, &mut self.sender.producers, item);
         self.changed = true;
         let status = match row.message_ref {
             // A new entry is neither delivered nor read.
             Some(_) => Status::Accepted,
             None => Status::Rejected,
         };
-        Ok(answer(item, self.to, status, row))
+        Ok(build_response(item, self.to, status, row))
     }
 
     /// The stored answer, with the current status.
-    fn stored_answer(
+    fn stored_response(
         &self,
-        step: &Step<'_, '_>,
+        ctx: &ApplyContext<'_, '_>,
         item: &SendItem,
-        row: StoredAnswer,
+        row: StoredResponse,
     ) -> Result<SendResponse, Error> {
         let status = match row.message_ref {
-            Some(place) => self.status(step, place, row.expired)?,
+            Some(message_ref) => self.status(ctx, message_ref, row.expired)?,
             None => Status::Rejected,
         };
-        Ok(answer(item, self.to, status, row))
+        Ok(build_response(item, self.to, status, row))
     }
 
-    fn status(&self, step: &Step<'_, '_>, place: Cursor, expired: bool) -> Result<Status, Error> {
+    fn status(
+        &self,
+        ctx: &ApplyContext<'_, '_>,
+        message_ref: Cursor,
+        expired: bool,
+    ) -> Result<Status, Error> {
         // A watermark may lie beyond an expired entry, but it says nothing about that entry.
         if expired {
             return Ok(Status::Expired);
         }
-        if place.seq == DROPPED_SEQ {
+        if message_ref.seq == DROPPED_SEQ {
             return Ok(Status::Accepted);
         }
-        let is_current = |user: &&User| user.incarnation == place.incarnation;
+        let is_current = |user: &&User| user.incarnation == message_ref.incarnation;
         let Some(user) = self.recipient.as_ref().filter(is_current) else {
             // An account is erased only after all its undelivered entries were marked as expired.
             return Ok(Status::Delivered);
         };
         if user.is_group {
-            return group_receipts::status(step, self.to, place.seq);
+            return group_receipts::status(ctx, self.to, message_ref.seq);
         }
-        let read_seq = read_marks::told_up_to(step, self.to, self.id.sender)?;
-        Ok(if read_seq.is_some_and(|read_seq| place.seq <= read_seq) {
-            Status::Read
-        } else if delivery_receipts::covers(user, place.seq) {
-            Status::Delivered
-        } else {
-            Status::Accepted
-        })
+        let read_seq = read_marks::read_up_to(ctx, self.to, self.id.sender)?;
+        Ok(
+            if read_seq.is_some_and(|read_seq| message_ref.seq <= read_seq) {
+                Status::Read
+            } else if delivery_receipts::is_delivered(user, message_ref.seq) {
+                Status::Delivered
+            } else {
+                Status::Accepted
+            },
+        )
     }
 }
 
 /// The oldest sending time that is still accepted: inside the window, and not older than the remembered ids.
-fn oldest_id_ms(step: &Step<'_, '_>) -> u64 {
-    let window = step
-        .clients_now()
-        .saturating_sub(step.limits.dedup_window_ms);
-    let kept = match step.sums.first_id_day {
+fn oldest_accepted_ms(ctx: &ApplyContext<'_, '_>) -> u64 {
+    let window = ctx.client_now().saturating_sub(ctx.limits.dedup_window_ms);
+    let retained = match ctx.applied.first_id_day {
         0 => 0,
         // A sender's clock may be this far ahead, so a message may be dated after its acceptance.
         day => u64::from(day) * DAY_MS + CLOCK_AHEAD_MAX_MS,
     };
-    window.max(kept)
+    window.max(retained)
 }
 
 fn is_valid(item: &SendItem) -> bool {
-    check_message_id(&item.id).is_ok()
+    validate_message_id(&item.id).is_ok()
         && item.producer_id > 0
         && item.position > 0
         && item.ttl_ms > 0
 }
 
-fn answer(item: &SendItem, to: &str, status: Status, row: StoredAnswer) -> SendResponse {
+fn build_response(item: &SendItem, to: &str, status: Status, row: StoredResponse) -> SendResponse {
     SendResponse {
         id: item.id.clone(),
         to: to.to_owned(),
@@ -464,22 +473,22 @@ fn answer(item: &SendItem, to: &str, status: Status, row: StoredAnswer) -> SendR
 }
 
 /// The answer for a rejection that is not remembered.
-fn reject(item: &SendItem, to: &str, rejected: Rejection) -> SendResponse {
-    let row = StoredAnswer {
-        error: Some(rejected),
-        ..StoredAnswer::default()
+fn reject(item: &SendItem, to: &str, error: Rejection) -> SendResponse {
+    let row = StoredResponse {
+        error: Some(error),
+        ..StoredResponse::default()
     };
-    answer(item, to, Status::Rejected, row)
+    build_response(item, to, Status::Rejected, row)
 }
 
-fn forgotten() -> Rejection {
+fn id_too_old() -> Rejection {
     rejection(Code::IdTooOld, "the id may have been forgotten")
 }
 
-fn no_room(code: Code) -> Rejection {
-    let why = match code {
+fn queue_full(code: Code) -> Rejection {
+    let reason = match code {
         Code::SenderQuota => "you hold as much of the recipient's queue as is left for others",
         _ => "the recipient's queue is full, and none of its devices takes anything",
     };
-    rejection(code, why)
+    rejection(code, reason)
 }

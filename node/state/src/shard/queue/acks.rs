@@ -5,13 +5,13 @@
 //! others are `Trim` commands. A `Trim` row stands until all rows are deleted.
 
 use roost_base::failpoints;
-use roost_base::failpoints::Break;
+use roost_base::failpoints::Failpoint;
 use roost_proto::storage::{Ack, AckOutcome, Outcome, User, outcome};
 use roost_proto::v1::{Code, Cursor};
 
 use super::{cleanup_schedule, delivery_receipts, entries};
 use crate::shard::accounts::push_pending;
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
 use crate::shard::engine::rejection::rejected;
 use crate::shard::recovery::seq_gaps;
@@ -25,45 +25,45 @@ const TRIM_STEP_ENTRIES_MAX: usize = 4096;
 
 /// Moves a device's cursor, tells the senders which entries are delivered, and deletes entries that every device has
 /// acknowledged.
-pub(crate) fn ack(step: &mut Step<'_, '_>, ack: &Ack) -> Result<Outcome, Error> {
-    let Some((mut user, at)) = step.device(&ack.user, ack.device)? else {
+pub(crate) fn ack(ctx: &mut ApplyContext<'_, '_>, ack: &Ack) -> Result<Outcome, Error> {
+    let Some((mut user, index)) = ctx.device(&ack.user, ack.device)? else {
         return Ok(rejected(Code::Unauthenticated, "no such device"));
     };
-    let wanted = ack.cursor.unwrap_or_default();
-    let beyond = wanted.seq >= user.next_seq && !failpoints::on(Break::CursorUnchecked);
-    if wanted.incarnation != user.incarnation || beyond {
+    let requested = ack.cursor.unwrap_or_default();
+    let is_past_end = requested.seq >= user.next_seq && !failpoints::on(Failpoint::CursorUnchecked);
+    if requested.incarnation != user.incarnation || is_past_end {
         return Ok(rejected(
             Code::BadCursor,
             "the cursor does not belong to this queue",
         ));
     }
     // Entries at or below `done_seq` are gone (for example expired), so every cursor counts as at least there.
-    let start = user.devices[at].cursor_seq.max(user.done_seq);
-    let reach = seq_gaps::rank(&user, start).saturating_add(ACK_STEP_ENTRIES_MAX);
+    let start = user.devices[index].cursor_seq.max(user.done_seq);
+    let max_rank = seq_gaps::rank(&user, start).saturating_add(ACK_STEP_ENTRIES_MAX);
     // A cursor of another history acknowledges nothing.
-    let is_foreign = seq_gaps::is_foreign(&user.lost, user.next_seq - 1, wanted.seq);
-    let wanted_seq = if is_foreign { 0 } else { wanted.seq };
-    let seq = wanted_seq.min(seq_gaps::at(&user, reach));
-    if seq > user.devices[at].cursor_seq {
-        user.devices[at].cursor_seq = seq;
+    let is_foreign = seq_gaps::is_foreign(&user.lost, user.next_seq - 1, requested.seq);
+    let requested_seq = if is_foreign { 0 } else { requested.seq };
+    let seq = requested_seq.min(seq_gaps::seq_at_rank(&user, max_rank));
+    if seq > user.devices[index].cursor_seq {
+        user.devices[index].cursor_seq = seq;
         user.delivered_seq = user.delivered_seq.max(seq);
-        if !begin_settling(step, &ack.user, &mut user)? {
-            return Ok(outbox::full());
+        if !try_settle(ctx, &ack.user, &mut user)? {
+            return Ok(outbox::overloaded());
         }
-        push_pending::is_back(step, &mut user.devices[at]);
+        push_pending::reset(ctx, &mut user.devices[index]);
         // Copies of the slowest device were deleted when the others acknowledged them.
         let slowest = user.devices.iter().map(|device| device.cursor_seq).min();
-        if slowest != Some(user.devices[at].cursor_seq) {
-            remove_copies(step, &ack.user, &mut user, start + 1)?;
+        if slowest != Some(user.devices[index].cursor_seq) {
+            remove_copies(ctx, &ack.user, &mut user, start + 1)?;
         }
-        leave_rest(step, &ack.user, &mut user);
+        schedule_trim_if_needed(ctx, &ack.user, &mut user);
     }
     let cursor = Cursor {
         incarnation: user.incarnation,
-        seq: user.devices[at].cursor_seq.max(user.done_seq),
+        seq: user.devices[index].cursor_seq.max(user.done_seq),
     };
-    let more = cursor.seq < wanted_seq;
-    step.txn.put_user(&ack.user, user);
+    let more = cursor.seq < requested_seq;
+    ctx.txn.put_user(&ack.user, user);
     Ok(Outcome::from(outcome::Outcome::Ack(AckOutcome {
         cursor: Some(cursor),
         more,
@@ -72,16 +72,20 @@ pub(crate) fn ack(step: &mut Step<'_, '_>, ack: &Ack) -> Result<Outcome, Error> 
 
 /// Moves `done_seq` to the slowest device's cursor, deletes a first step of entries, and tells the senders. The caller
 /// stores `user`.
-pub(crate) fn settle(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<(), Error> {
-    begin_settling(step, name, user)?;
-    leave_rest(step, name, user);
+pub(crate) fn settle(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+) -> Result<(), Error> {
+    try_settle(ctx, name, user)?;
+    schedule_trim_if_needed(ctx, name, user);
     Ok(())
 }
 
 /// Deletes a bounded number of entries from `first` on that only one device has not acknowledged, because it has sent these
 /// messages itself. Such a device may acknowledge them much later, or never. The caller stores `user`.
 pub(crate) fn remove_copies(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     first: u64,
@@ -99,16 +103,16 @@ pub(crate) fn remove_copies(
     if first > last {
         return Ok(());
     }
-    let mut gone = entries::headers(step, name, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    gone.retain(|entry| !entry.has_sender && entry.from == name && entry.device == sender);
-    entries::remove(step, name, user, &gone)
+    let mut removed = entries::headers(ctx, name, first, last, TRIM_STEP_ENTRIES_MAX)?;
+    removed.retain(|entry| !entry.has_sender && entry.from == name && entry.device == sender);
+    entries::remove(ctx, name, user, &removed)
 }
 
 /// Deletes a bounded number of entries at or below `done_seq`. An entry that no device has acknowledged, because the
 /// account was removed, is reported to its sender as expired. False if the outbox has no room for the
 /// receipts. The caller stores `user`.
 pub(crate) fn trim_entries(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
 ) -> Result<bool, Error> {
@@ -116,13 +120,13 @@ pub(crate) fn trim_entries(
         return Ok(true);
     }
     let (first, last) = (user.trimmed_seq + 1, user.done_seq);
-    let gone = entries::headers(step, name, first, last, TRIM_STEP_ENTRIES_MAX)?;
-    if !delivery_receipts::report(step, name, user, &gone)? {
+    let removed = entries::headers(ctx, name, first, last, TRIM_STEP_ENTRIES_MAX)?;
+    if !delivery_receipts::report_removed(ctx, name, user, &removed)? {
         return Ok(false);
     }
-    entries::remove(step, name, user, &gone)?;
-    user.trimmed_seq = match gone.last() {
-        Some(entry) if gone.len() == TRIM_STEP_ENTRIES_MAX => entry.seq,
+    entries::remove(ctx, name, user, &removed)?;
+    user.trimmed_seq = match removed.last() {
+        Some(entry) if removed.len() == TRIM_STEP_ENTRIES_MAX => entry.seq,
         _ => user.done_seq,
     };
     Ok(true)
@@ -135,27 +139,27 @@ pub(crate) fn is_settled(user: &User) -> bool {
 
 /// As [`settle`], but writes no `Trim` row. False, with nothing written, if the outbox has no room for the receipts.
 /// Entries are deleted before the senders are told, so that each entry is read only once.
-fn begin_settling(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<bool, Error> {
+fn try_settle(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) -> Result<bool, Error> {
     // Without devices `done_seq` does not move: entries wait until a device is added, or expire.
     let cursors = user.devices.iter().map(|device| device.cursor_seq);
-    let needed_by = if failpoints::on(Break::DeletedEarly) {
+    let done_seq = if failpoints::on(Failpoint::DeletedEarly) {
         cursors.max()
     } else {
         cursors.min()
     };
-    if let Some(slowest) = needed_by {
+    if let Some(slowest) = done_seq {
         user.done_seq = user.done_seq.max(slowest);
     }
     let before = user.trimmed_seq;
-    if !trim_entries(step, name, user)? {
+    if !trim_entries(ctx, name, user)? {
         return Ok(false);
     }
-    Ok(delivery_receipts::tell(step, name, user)? || user.trimmed_seq > before)
+    Ok(delivery_receipts::report_delivered(ctx, name, user)? || user.trimmed_seq > before)
 }
 
 /// Writes a `Trim` row if work is left. The caller stores `user`.
-fn leave_rest(step: &mut Step<'_, '_>, name: &str, user: &mut User) {
+fn schedule_trim_if_needed(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
     if !is_settled(user) {
-        cleanup_schedule::trim(step, name, user);
+        cleanup_schedule::schedule_trim(ctx, name, user);
     }
 }

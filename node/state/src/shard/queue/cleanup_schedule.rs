@@ -7,7 +7,7 @@
 
 use roost_proto::storage::User;
 
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::keys::Key;
 
 /// Expiry times are rounded up to a multiple of this value. For every 1,000 entries in the queue the value is added
@@ -15,47 +15,52 @@ use crate::storage::keys::Key;
 const EXPIRY_ROUNDING_MS: u64 = 1000;
 
 /// Makes the user's `Expiry` row due when this entry expires, unless it is due earlier. The caller stores `user`.
-pub(crate) fn expire_by(step: &mut Step<'_, '_>, name: &str, user: &mut User, expires_ms: u64) {
+pub(crate) fn schedule_expiry(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+    expires_ms: u64,
+) {
     let rounding = EXPIRY_ROUNDING_MS * (1 + user.entries / 1000);
     let due_ms = expires_ms.div_ceil(rounding).saturating_mul(rounding);
     if user.expiry_due_ms == 0 || due_ms < user.expiry_due_ms {
-        set_expiry(step, name, user, due_ms);
+        set_expiry(ctx, name, user, due_ms);
     }
 }
 
 /// Deletes the user's `Expiry` row and ends the pass over the queue. The caller stores `user`.
-pub(crate) fn clear_expiry(step: &mut Step<'_, '_>, name: &str, user: &mut User) {
-    set_expiry(step, name, user, 0);
+pub(crate) fn clear_expiry(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
+    set_expiry(ctx, name, user, 0);
     user.expiry_seq = 0;
     user.expiry_next_ms = 0;
 }
 
 /// Replaces the user's `Expiry` row; 0 deletes it. The caller stores `user`.
-pub(crate) fn set_expiry(step: &mut Step<'_, '_>, name: &str, user: &mut User, due_ms: u64) {
-    let home = step.home();
+pub(crate) fn set_expiry(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User, due_ms: u64) {
+    let home = ctx.home();
     if user.expiry_due_ms != 0 {
         let old = Key::Expiry(home, user.expiry_due_ms, name);
-        step.txn.delete_row(&old);
+        ctx.txn.delete_row(&old);
     }
     if due_ms != 0 {
-        step.txn.put_empty(&Key::Expiry(home, due_ms, name));
+        ctx.txn.put_empty(&Key::Expiry(home, due_ms, name));
     }
     user.expiry_due_ms = due_ms;
 }
 
 /// Writes the user's `Trim` row. The caller stores `user`.
-pub(crate) fn trim(step: &mut Step<'_, '_>, name: &str, user: &mut User) {
-    let home = step.home();
+pub(crate) fn schedule_trim(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
+    let home = ctx.home();
     if !user.trimming {
         user.trimming = true;
-        step.txn.put_empty(&Key::Trim(home, name));
+        ctx.txn.put_empty(&Key::Trim(home, name));
     }
-    step.will_trim(name);
+    ctx.request_trim(name);
 }
 
 /// Deletes the user's `Trim` row. The caller stores `user`.
-pub(crate) fn clear_trim(step: &mut Step<'_, '_>, name: &str, user: &mut User) {
-    let home = step.home();
+pub(crate) fn clear_trim(ctx: &mut ApplyContext<'_, '_>, name: &str, user: &mut User) {
+    let home = ctx.home();
     user.trimming = false;
-    step.txn.delete_row(&Key::Trim(home, name));
+    ctx.txn.delete_row(&Key::Trim(home, name));
 }

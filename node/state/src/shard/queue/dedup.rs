@@ -11,18 +11,18 @@
 
 use roost_base::auth::ClusterSecret;
 use roost_base::types::{DeviceId, UserHash};
-use roost_proto::storage::{DedupEntry as Answer, DedupUsage, InlineDedupEntry, Sender};
+use roost_proto::storage::{DedupEntry as StoredResponse, DedupUsage, InlineDedupEntry, Sender};
 use roost_proto::v1::{Code, Cursor};
 
 use super::dedup_quota;
 use super::entries::EntryHeader;
-use crate::shard::engine::apply_context::{Step, day};
+use crate::shard::engine::apply_context::{ApplyContext, day};
 use crate::shard::engine::txn::Txn;
 use crate::storage::Error;
-use crate::storage::keys::{Home, Key, SentId};
+use crate::storage::keys::{DedupKey, Home, Key};
 
 /// How many ids stand in the pair's row. This is small because the row is written with every message.
-const FIRST_IDS_MAX: usize = 2;
+const INLINE_IDS_MAX: usize = 2;
 
 /// A sender device and a recipient.
 #[derive(Clone, Copy, Debug)]
@@ -52,17 +52,17 @@ impl PairId {
     }
 
     /// The key of an id's own row.
-    pub(crate) fn id_key(self, home: Home, part: u64, id: &str) -> Key<'_> {
-        let (day, part) = dedup_quota::split(part);
-        let sent = SentId {
+    pub(crate) fn id_key(self, home: Home, segment: u64, id: &str) -> Key<'_> {
+        let (day, segment) = dedup_quota::split(segment);
+        let sent = DedupKey {
             day,
             sender: self.sender,
             device: self.device,
-            part,
+            segment,
             recipient: self.recipient,
             id,
         };
-        Key::SentId(home, sent)
+        Key::DedupEntry(home, sent)
     }
 }
 
@@ -73,20 +73,20 @@ pub(crate) fn find(
     pair: PairId,
     row: &Sender,
     id: &str,
-    likely: u32,
-) -> Result<Option<(u64, Answer)>, Error> {
-    if let Some(first) = row.inline_ids.iter().find(|first| first.id == id) {
+    likely_day: u32,
+) -> Result<Option<(u64, StoredResponse)>, Error> {
+    if let Some(inline) = row.inline_ids.iter().find(|inline| inline.id == id) {
         return Ok(Some((
-            first.segment,
-            first.entry.clone().unwrap_or_default(),
+            inline.segment,
+            inline.entry.clone().unwrap_or_default(),
         )));
     }
-    let is_likely = |part: &&u64| dedup_quota::split(**part).0 == likely;
+    let is_likely = |segment: &&u64| dedup_quota::split(**segment).0 == likely_day;
     let newest_first = || row.segments.iter().rev();
-    let others = newest_first().filter(|part| !is_likely(part));
-    for &part in newest_first().filter(is_likely).chain(others) {
-        if let Some(response) = txn.row(&pair.id_key(txn.home(), part, id))? {
-            return Ok(Some((part, response)));
+    let others = newest_first().filter(|segment| !is_likely(segment));
+    for &segment in newest_first().filter(is_likely).chain(others) {
+        if let Some(response) = txn.row(&pair.id_key(txn.home(), segment, id))? {
+            return Ok(Some((segment, response)));
         }
     }
     Ok(None)
@@ -94,89 +94,90 @@ pub(crate) fn find(
 
 /// Stores the answer of an id under `part`, which is the newest part. This replaces what was stored under the part
 /// `before`. The caller stores `row`.
-pub(crate) fn remember(
-    step: &mut Step<'_, '_>,
+pub(crate) fn insert(
+    ctx: &mut ApplyContext<'_, '_>,
     pair: PairId,
     row: &mut Sender,
-    (part, id): (u64, &str),
-    response: Answer,
-    before: Option<u64>,
+    (segment, id): (u64, &str),
+    response: StoredResponse,
+    old_segment: Option<u64>,
 ) {
-    let home = step.home();
-    let known = row.inline_ids.iter_mut().find(|first| first.id == id);
-    if let Some(first) = known {
-        first.segment = part;
-        first.entry = Some(response);
+    let home = ctx.home();
+    let existing = row.inline_ids.iter_mut().find(|inline| inline.id == id);
+    if let Some(inline) = existing {
+        inline.segment = segment;
+        inline.entry = Some(response);
         return;
     }
-    if let Some(old) = before.filter(|old| *old != part) {
-        step.txn.delete_row(&pair.id_key(home, old, id));
+    if let Some(old) = old_segment.filter(|old| *old != segment) {
+        ctx.txn.delete_row(&pair.id_key(home, old, id));
     }
-    if row.segments.is_empty() && row.inline_ids.len() < FIRST_IDS_MAX {
+    if row.segments.is_empty() && row.inline_ids.len() < INLINE_IDS_MAX {
         row.inline_ids.push(InlineDedupEntry {
-            segment: part,
+            segment,
             id: id.to_owned(),
             entry: Some(response),
         });
         return;
     }
-    step.txn.put_row(&pair.id_key(home, part, id), &response);
-    if row.segments.last() != Some(&part) {
-        row.segments.push(part);
+    ctx.txn.put_row(&pair.id_key(home, segment, id), &response);
+    if row.segments.last() != Some(&segment) {
+        row.segments.push(segment);
     }
 }
 
 /// Stores *expired* as the answer of an entry's id, for a whole window from now. So a sender that was offline, and
 /// whose receipt was deleted for lack of room, can still ask for the status.
 pub(crate) fn mark_expired(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     recipient: &str,
     incarnation: u64,
     entry: &EntryHeader,
 ) -> Result<(), Error> {
-    let pair = PairId::new(step.secret, recipient, &entry.from, entry.device);
-    let place = Some(Cursor {
+    let pair = PairId::new(ctx.secret, recipient, &entry.from, entry.device);
+    let message_ref = Some(Cursor {
         incarnation,
         seq: entry.seq,
     });
-    let (key, usage_key) = (pair.key(step.home()), pair.usage_key(step.home()));
-    let mut usage: DedupUsage = step.txn.hot(&usage_key)?.unwrap_or_default();
-    dedup_quota::prune(step, &mut usage);
-    let mut row: Sender = step.txn.hot(&key)?.unwrap_or_default();
-    forget_before(&mut row, dedup_quota::first_remembered(step, &usage));
-    let known = find(step.txn, pair, &row, &entry.id, day(entry.accepted_ms))?;
+    let (key, usage_key) = (pair.key(ctx.home()), pair.usage_key(ctx.home()));
+    let mut usage: DedupUsage = ctx.txn.hot(&usage_key)?.unwrap_or_default();
+    dedup_quota::prune(ctx, &mut usage);
+    let mut row: Sender = ctx.txn.hot(&key)?.unwrap_or_default();
+    prune_before(&mut row, dedup_quota::first_retained(ctx, &usage));
+    let existing = find(ctx.txn, pair, &row, &entry.id, day(entry.accepted_ms))?;
     // The id was forgotten before its entry expired, and was then used for another message.
-    let is_anothers = |response: &Answer| response.message_ref != place && !is_too_old(response);
-    if known
+    let is_other_message =
+        |response: &StoredResponse| response.message_ref != message_ref && !is_too_old(response);
+    if existing
         .as_ref()
-        .is_some_and(|(_, response)| is_anothers(response))
+        .is_some_and(|(_, response)| is_other_message(response))
     {
         return Ok(());
     }
-    let response = Answer {
-        message_ref: place,
+    let response = StoredResponse {
+        message_ref,
         error: None,
         expired: true,
     };
-    let before = known.map(|(part, _)| part);
-    let part = dedup_quota::count(step, &mut usage, entry.sent_at_ms, before);
-    let id = (part, &entry.id[..]);
-    remember(step, pair, &mut row, id, response, before);
-    step.txn.put_hot(&key, row);
-    step.txn.put_hot(&usage_key, usage);
+    let old_segment = existing.map(|(segment, _)| segment);
+    let segment = dedup_quota::record_id(ctx, &mut usage, entry.sent_at_ms, old_segment);
+    let id = (segment, &entry.id[..]);
+    insert(ctx, pair, &mut row, id, response, old_segment);
+    ctx.txn.put_hot(&key, row);
+    ctx.txn.put_hot(&usage_key, usage);
     Ok(())
 }
 
 /// Removes parts and ids before this part from the pair's row. False if there was nothing to remove.
-pub(crate) fn forget_before(row: &mut Sender, part: u64) -> bool {
+pub(crate) fn prune_before(row: &mut Sender, segment: u64) -> bool {
     let before = (row.segments.len(), row.inline_ids.len());
-    row.segments.retain(|known| *known >= part);
-    row.inline_ids.retain(|first| first.segment >= part);
+    row.segments.retain(|existing| *existing >= segment);
+    row.inline_ids.retain(|inline| inline.segment >= segment);
     before != (row.segments.len(), row.inline_ids.len())
 }
 
 /// Whether the stored answer is only an `ID_TOO_OLD`, given to a retry after the id had been forgotten.
-fn is_too_old(response: &Answer) -> bool {
+fn is_too_old(response: &StoredResponse) -> bool {
     let error = response.error.as_ref();
     error.is_some_and(|error| error.code() == Code::IdTooOld)
 }

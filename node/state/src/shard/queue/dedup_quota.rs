@@ -8,46 +8,49 @@
 use roost_base::types::{DeviceId, UserHash};
 use roost_proto::storage::{DedupSegment, DedupUsage};
 
-use crate::shard::engine::apply_context::{CLOCK_AHEAD_MAX_MS, DAY_MS, Step};
+use crate::shard::engine::apply_context::{ApplyContext, CLOCK_AHEAD_MAX_MS, DAY_MS};
 use crate::storage::keys;
 
 /// How many parts a device's ids fill if all are of one day.
-const PARTS: u64 = 8;
+const SEGMENTS_PER_QUOTA: u64 = 8;
 
 /// How many part numbers a day has.
-const PARTS_OF_DAY: u64 = 256;
+const SEGMENTS_PER_DAY: u64 = 256;
 
 /// The first part number of a day.
-pub(crate) fn first_part(day: u32) -> u64 {
-    u64::from(day) * PARTS_OF_DAY
+pub(crate) fn first_segment(day: u32) -> u64 {
+    u64::from(day) * SEGMENTS_PER_DAY
 }
 
 /// The day of a part, and the part's number within that day.
-pub(crate) fn split(part: u64) -> (u32, u8) {
-    ((part / PARTS_OF_DAY) as u32, (part % PARTS_OF_DAY) as u8)
+pub(crate) fn split(segment: u64) -> (u32, u8) {
+    (
+        (segment / SEGMENTS_PER_DAY) as u32,
+        (segment % SEGMENTS_PER_DAY) as u8,
+    )
 }
 
 /// How many ids of a device are remembered.
-pub(crate) fn ids(usage: &DedupUsage) -> u64 {
-    usage.segments.iter().map(|part| part.ids).sum()
+pub(crate) fn id_count(usage: &DedupUsage) -> u64 {
+    usage.segments.iter().map(|segment| segment.ids).sum()
 }
 
 /// Forgets the oldest ids of a device that is at its bound, so that there is room for one more. False if the oldest part may
 /// not be forgotten yet, because some of its messages have a sending time in the future.
-pub(crate) fn forget_oldest_ids(
-    step: &mut Step<'_, '_>,
+pub(crate) fn evict_oldest(
+    ctx: &mut ApplyContext<'_, '_>,
     sender: UserHash,
     device: DeviceId,
     usage: &mut DedupUsage,
 ) -> bool {
-    while ids(usage) >= step.limits.sender_ids_max {
+    while id_count(usage) >= ctx.limits.sender_ids_max {
         let oldest = usage.segments.first().copied();
-        let Some(oldest) = oldest.filter(|oldest| newest_ms(oldest) <= step.clients_now()) else {
+        let Some(oldest) = oldest.filter(|oldest| newest_ms(oldest) <= ctx.client_now()) else {
             return false;
         };
-        let (day, part) = split(oldest.segment);
-        let rows = keys::sent_ids_of_part(step.home(), day, sender, device, part);
-        step.txn.delete_range(rows);
+        let (day, segment) = split(oldest.segment);
+        let rows = keys::dedup_entries_of_segment(ctx.home(), day, sender, device, segment);
+        ctx.txn.delete_range(rows);
         usage.segments.remove(0);
         if usage.segments.is_empty() {
             // A part number is not used again, because ids in the pairs' own rows still name it.
@@ -63,52 +66,52 @@ pub(crate) fn forget_oldest_ids(
 
 /// Counts an id with the sending time `made_ms` in the newest part, and no longer in the part `before`. Returns the
 /// newest part.
-pub(crate) fn count(
-    step: &Step<'_, '_>,
+pub(crate) fn record_id(
+    ctx: &ApplyContext<'_, '_>,
     usage: &mut DedupUsage,
-    made_ms: u64,
-    before: Option<u64>,
+    sent_at_ms: u64,
+    old_segment: Option<u64>,
 ) -> u64 {
-    if let Some(counted) = usage
+    if let Some(previous) = usage
         .segments
         .iter_mut()
-        .find(|use_| Some(use_.segment) == before)
+        .find(|it| Some(it.segment) == old_segment)
     {
-        counted.ids = counted.ids.saturating_sub(1);
+        previous.ids = previous.ids.saturating_sub(1);
     }
-    let today = first_part(step.today());
-    let full = (step.limits.sender_ids_max / PARTS).max(1);
+    let today = first_segment(ctx.today());
+    let segment_capacity = (ctx.limits.sender_ids_max / SEGMENTS_PER_QUOTA).max(1);
     let next = match usage.segments.last_mut() {
         Some(last) if last.segment < today => {
             last.newest_ms = 0;
             Some(today)
         }
-        Some(last) => (last.ids >= full).then_some(last.segment + 1),
+        Some(last) => (last.ids >= segment_capacity).then_some(last.segment + 1),
         None => Some(today),
     };
-    usage.segments.extend(next.map(|part| DedupSegment {
-        segment: part,
+    usage.segments.extend(next.map(|segment| DedupSegment {
+        segment,
         ..DedupSegment::default()
     }));
     let newest = usage.segments.last_mut().expect("there is a newest part");
     newest.ids += 1;
-    newest.newest_ms = newest.newest_ms.max(made_ms);
+    newest.newest_ms = newest.newest_ms.max(sent_at_ms);
     newest.segment
 }
 
 /// The first part that is remembered.
-pub(crate) fn first_remembered(step: &Step<'_, '_>, usage: &DedupUsage) -> u64 {
-    let by_age = first_part(step.sums.first_id_day);
+pub(crate) fn first_retained(ctx: &ApplyContext<'_, '_>, usage: &DedupUsage) -> u64 {
+    let by_age = first_segment(ctx.applied.first_id_day);
     usage.segments.first().map_or(by_age, |first| first.segment)
 }
 
 /// Removes parts that are forgotten because of their age. False if there was nothing to remove.
-pub(crate) fn prune(step: &Step<'_, '_>, usage: &mut DedupUsage) -> bool {
-    let first_day = step.sums.first_id_day;
+pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, usage: &mut DedupUsage) -> bool {
+    let first_day = ctx.applied.first_id_day;
     let before = (usage.segments.len(), usage.evicted_ms);
     usage
         .segments
-        .retain(|use_| use_.segment >= first_part(first_day));
+        .retain(|segment| segment.segment >= first_segment(first_day));
     // Messages sent by then are now too old from any device, so this bound is no longer needed.
     if usage.evicted_ms < u64::from(first_day) * DAY_MS + CLOCK_AHEAD_MAX_MS {
         usage.evicted_ms = 0;
@@ -117,9 +120,9 @@ pub(crate) fn prune(step: &Step<'_, '_>, usage: &mut DedupUsage) -> bool {
 }
 
 /// The latest sending time in a part, or a bound for it: for a part of an earlier day it follows from the day.
-fn newest_ms(part: &DedupSegment) -> u64 {
-    let (day, _) = split(part.segment);
-    match part.newest_ms {
+fn newest_ms(segment: &DedupSegment) -> u64 {
+    let (day, _) = split(segment.segment);
+    match segment.newest_ms {
         0 => u64::from(day + 1) * DAY_MS + CLOCK_AHEAD_MAX_MS,
         newest_ms => newest_ms,
     }

@@ -6,7 +6,7 @@ use roost_base::types::{DeviceId, UserHash};
 use roost_proto::storage::{DedupUsage, Outcome, Sender, SweepPosition};
 
 use super::{dedup, dedup_quota, producers};
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::done;
 use crate::storage::keys::{self, Home, Key};
 use crate::storage::{Column, Error, value};
@@ -15,34 +15,34 @@ use crate::storage::{Column, Error, value};
 const STEP_ROWS_MAX: usize = 4096;
 
 /// Continues the sweep. It looks at the `Sender` rows first, then at the `DedupUsage` rows.
-pub(crate) fn sweep(step: &mut Step<'_, '_>) -> Result<Outcome, Error> {
-    let home = step.home();
-    if step.sums.swept_day < step.sums.first_id_day {
-        let before = keys::sent_ids_before(home, step.sums.first_id_day);
-        step.txn.delete_range(before);
-        step.sums.swept_day = step.sums.first_id_day;
+pub(crate) fn sweep(ctx: &mut ApplyContext<'_, '_>) -> Result<Outcome, Error> {
+    let home = ctx.home();
+    if ctx.applied.swept_day < ctx.applied.first_id_day {
+        let before = keys::dedup_entries_before(home, ctx.applied.first_id_day);
+        ctx.txn.delete_range(before);
+        ctx.applied.swept_day = ctx.applied.first_id_day;
     }
-    step.txn.flush();
-    let from = step.sums.sweep.take().unwrap_or_default();
-    let next = delete_empty(step, &from)?;
-    step.sums.sweep = next.or_else(|| {
+    ctx.txn.flush();
+    let from = ctx.applied.sweep.take().unwrap_or_default();
+    let next = delete_empty(ctx, &from)?;
+    ctx.applied.sweep = next.or_else(|| {
         (!from.uses).then(|| SweepPosition {
             uses: true,
             ..SweepPosition::default()
         })
     });
-    Ok(done(step.sums.sweep.is_some()))
+    Ok(done(ctx.applied.sweep.is_some()))
 }
 
 /// Deletes empty rows of one kind, in one bounded step after `from`. Returns where the next step starts, or `None` at
 /// the end.
 fn delete_empty(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     from: &SweepPosition,
 ) -> Result<Option<SweepPosition>, Error> {
-    let home = step.home();
+    let home = ctx.home();
     let mut range = if from.uses {
-        keys::sender_uses(home)
+        keys::dedup_usages(home)
     } else {
         keys::senders(home)
     };
@@ -50,7 +50,7 @@ fn delete_empty(
         // No key is a prefix of another of its kind, so this is the smallest key after the last one.
         range.start = [&last.bytes()[..], &[0]].concat().into();
     }
-    let rows = step.txn.scan(range).take(STEP_ROWS_MAX);
+    let rows = ctx.txn.scan(range).take(STEP_ROWS_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
     let is_full = rows.len() == STEP_ROWS_MAX;
     let mut last = None;
@@ -58,19 +58,22 @@ fn delete_empty(
         let key = Key::decode(Column::State, &bytes)?;
         match key {
             Key::Sender(..) => {
-                let mut row: Sender = value::decode(key.what(), &bytes, value)?;
-                dedup::forget_before(&mut row, dedup_quota::first_part(step.sums.first_id_day));
-                producers::prune(step, &mut row.producers);
+                let mut row: Sender = value::decode(key.kind_name(), &bytes, value)?;
+                dedup::prune_before(
+                    &mut row,
+                    dedup_quota::first_segment(ctx.applied.first_id_day),
+                );
+                producers::prune(ctx, &mut row.producers);
                 if row.producers.is_empty() && row.segments.is_empty() && row.inline_ids.is_empty()
                 {
-                    step.txn.delete_hot::<Sender>(&key);
+                    ctx.txn.delete_hot::<Sender>(&key);
                 }
             }
             Key::DedupUsage(..) => {
-                let mut row: DedupUsage = value::decode(key.what(), &bytes, value)?;
-                dedup_quota::prune(step, &mut row);
+                let mut row: DedupUsage = value::decode(key.kind_name(), &bytes, value)?;
+                dedup_quota::prune(ctx, &mut row);
                 if row == DedupUsage::default() {
-                    step.txn.delete_hot::<DedupUsage>(&key);
+                    ctx.txn.delete_hot::<DedupUsage>(&key);
                 }
             }
             _ => continue,
@@ -81,13 +84,13 @@ fn delete_empty(
 }
 
 /// The key of the last row that a sweep has looked at. `None` at the start of a kind.
-fn key_at(home: Home, at: &SweepPosition) -> Option<Key<'static>> {
+fn key_at(home: Home, position: &SweepPosition) -> Option<Key<'static>> {
     let hash = |bytes: &[u8]| bytes.try_into().ok().map(UserHash);
-    let (sender, device) = (hash(&at.sender)?, DeviceId(at.device));
-    Some(if at.uses {
+    let (sender, device) = (hash(&position.sender)?, DeviceId(position.device));
+    Some(if position.uses {
         Key::DedupUsage(home, sender, device)
     } else {
-        Key::Sender(home, hash(&at.recipient)?, sender, device)
+        Key::Sender(home, hash(&position.recipient)?, sender, device)
     })
 }
 

@@ -20,22 +20,22 @@ use roost_proto::v1::{Range, Receipt, Status};
 
 use super::dedup;
 use super::entries::{self, EntryHeader};
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::outbox;
-use crate::shard::engine::outbox::Owed;
+use crate::shard::engine::outbox::OutgoingReceipt;
 use crate::storage::Error;
 
 /// How many entries are read at a time to tell their senders.
-const TELL_STEP_ENTRIES_MAX: usize = 4096;
+const REPORT_STEP_ENTRIES_MAX: usize = 4096;
 
 /// Whether some device has acknowledged an entry. Only valid for entries that still exist.
-pub(crate) fn covers(user: &User, seq: u64) -> bool {
+pub(crate) fn is_delivered(user: &User, seq: u64) -> bool {
     seq <= user.delivered_seq
 }
 
 /// Moves the mark over the newest entry, which has no sender, if nothing before it is undelivered.
 /// New devices then start after it, and it may be evicted from a full queue.
-pub(crate) fn pass_newest(user: &mut User, seq: u64) {
+pub(crate) fn skip_newest(user: &mut User, seq: u64) {
     if user.delivered_seq == seq - 1 {
         if user.reported_seq == user.delivered_seq {
             user.reported_seq = seq;
@@ -46,19 +46,23 @@ pub(crate) fn pass_newest(user: &mut User, seq: u64) {
 
 /// Moves the mark over deleted entries, and sends *delivered* receipts up to it in a bounded step.
 /// Returns false if the outbox has no room. The caller stores `user`.
-pub(crate) fn tell(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<bool, Error> {
+pub(crate) fn report_delivered(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+) -> Result<bool, Error> {
     user.delivered_seq = user.delivered_seq.max(user.trimmed_seq);
     user.reported_seq = user.reported_seq.max(user.trimmed_seq);
     if user.reported_seq == user.delivered_seq {
         return Ok(true);
     }
     let (first, last) = (user.reported_seq + 1, user.delivered_seq);
-    let entries = entries::headers(step, name, first, last, TELL_STEP_ENTRIES_MAX)?;
-    if !outbox::owe(step, watermarks(name, user, entries.iter()))? {
+    let entries = entries::headers(ctx, name, first, last, REPORT_STEP_ENTRIES_MAX)?;
+    if !outbox::enqueue_receipts(ctx, watermarks(name, user, entries.iter()))? {
         return Ok(false);
     }
     user.reported_seq = match entries.last() {
-        Some(entry) if entries.len() == TELL_STEP_ENTRIES_MAX => entry.seq,
+        Some(entry) if entries.len() == REPORT_STEP_ENTRIES_MAX => entry.seq,
         _ => user.delivered_seq,
     };
     Ok(true)
@@ -67,27 +71,31 @@ pub(crate) fn tell(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Resu
 /// Tells the senders of entries that are about to be deleted, in ascending order. Entries that no device has
 /// acknowledged are reported as *expired*, and their ids are marked so. The others are reported as *delivered* if that
 /// was not done before. False, with nothing written, if the outbox has no room.
-pub(crate) fn report(
-    step: &mut Step<'_, '_>,
+pub(crate) fn report_removed(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &User,
-    gone: &[EntryHeader],
+    removed: &[EntryHeader],
 ) -> Result<bool, Error> {
-    let lost = || gone.iter().filter(|entry| !covers(user, entry.seq));
-    let untold = gone
+    let undelivered = || {
+        removed
+            .iter()
+            .filter(|entry| !is_delivered(user, entry.seq))
+    };
+    let unreported = removed
         .iter()
-        .filter(|e| e.seq > user.reported_seq && covers(user, e.seq));
+        .filter(|e| e.seq > user.reported_seq && is_delivered(user, e.seq));
     // An *expired* receipt must come before a watermark that covers the same entries.
-    let mut receipts = expired(name, user, lost());
-    receipts.extend(watermarks(name, user, untold));
+    let mut receipts = expired_receipts(name, user, undelivered());
+    receipts.extend(watermarks(name, user, unreported));
     if user.removed {
-        receipts.extend(for_groups(lost(), true));
+        receipts.extend(group_receipts_for(undelivered(), true));
     }
-    if !outbox::owe(step, receipts)? {
+    if !outbox::enqueue_receipts(ctx, receipts)? {
         return Ok(false);
     }
-    for entry in lost().filter(|entry| entry.has_sender && entry.in_group.is_none()) {
-        dedup::mark_expired(step, name, user.incarnation, entry)?;
+    for entry in undelivered().filter(|entry| entry.has_sender && entry.in_group.is_none()) {
+        dedup::mark_expired(ctx, name, user.incarnation, entry)?;
     }
     Ok(true)
 }
@@ -98,32 +106,39 @@ fn watermarks<'k>(
     name: &str,
     user: &User,
     entries: impl Iterator<Item = &'k EntryHeader> + Clone,
-) -> Vec<Owed> {
-    let of_people = entries.clone().filter(|entry| is_of_person(entry));
-    let last: BTreeMap<&str, u64> = of_people.map(|e| (e.from.as_str(), e.seq)).collect();
+) -> Vec<OutgoingReceipt> {
+    let direct = entries.clone().filter(|entry| is_direct_message(entry));
+    let last: BTreeMap<&str, u64> = direct.map(|e| (e.from.as_str(), e.seq)).collect();
     let receipts = last.into_iter().map(|(sender, up_to_seq)| {
         let receipt = outbox::watermark(name, user, Status::Delivered, up_to_seq);
         (sender.to_owned(), Content::Receipt(receipt))
     });
-    receipts.chain(for_groups(entries, false)).collect()
+    receipts.chain(group_receipts_for(entries, false)).collect()
 }
 
 /// For each group, which of these messages a member has, or will never have.
-fn for_groups<'k>(entries: impl Iterator<Item = &'k EntryHeader>, are_dropped: bool) -> Vec<Owed> {
+fn group_receipts_for<'k>(
+    entries: impl Iterator<Item = &'k EntryHeader>,
+    are_dropped: bool,
+) -> Vec<OutgoingReceipt> {
     let mut receipts: BTreeMap<(&str, u64, u64), Vec<Range>> = BTreeMap::new();
     for entry in entries.filter(|entry| entry.has_sender) {
-        if let Some(at) = &entry.in_group {
-            let key = (&at.group[..], at.place.incarnation, at.member);
-            extend(receipts.entry(key).or_default(), at.place.seq);
+        if let Some(in_group) = &entry.in_group {
+            let key = (
+                &in_group.group[..],
+                in_group.message_ref.incarnation,
+                in_group.member,
+            );
+            push_seq(receipts.entry(key).or_default(), in_group.message_ref.seq);
         }
     }
-    let owed = receipts
+    let outgoing = receipts
         .into_iter()
-        .map(|((group, incarnation, member), places)| {
+        .map(|((group, incarnation, member), ranges)| {
             let (delivered, dropped) = if are_dropped {
-                (Vec::new(), places)
+                (Vec::new(), ranges)
             } else {
-                (places, Vec::new())
+                (ranges, Vec::new())
             };
             let receipt = GroupReceipt {
                 incarnation,
@@ -134,26 +149,26 @@ fn for_groups<'k>(entries: impl Iterator<Item = &'k EntryHeader>, are_dropped: b
             };
             (group.to_owned(), Content::GroupReceipt(receipt))
         });
-    owed.collect()
+    outgoing.collect()
 }
 
-fn is_of_person(entry: &EntryHeader) -> bool {
+fn is_direct_message(entry: &EntryHeader) -> bool {
     entry.has_sender && entry.in_group.is_none()
 }
 
 /// Returns an *expired* receipt for each sender that names exactly these entries.
-fn expired<'k>(
+fn expired_receipts<'k>(
     name: &str,
     user: &User,
     entries: impl Iterator<Item = &'k EntryHeader>,
-) -> Vec<Owed> {
+) -> Vec<OutgoingReceipt> {
     let mut ranges: BTreeMap<&str, Vec<Range>> = BTreeMap::new();
-    for entry in entries.filter(|entry| is_of_person(entry)) {
-        extend(ranges.entry(&entry.from).or_default(), entry.seq);
+    for entry in entries.filter(|entry| is_direct_message(entry)) {
+        push_seq(ranges.entry(&entry.from).or_default(), entry.seq);
     }
-    let receipts = ranges.into_iter().map(|(sender, exactly)| {
+    let receipts = ranges.into_iter().map(|(sender, seqs)| {
         let receipt = Receipt {
-            ranges: exactly,
+            ranges: seqs,
             ..outbox::receipt(name, user, Status::Expired)
         };
         (sender.to_owned(), Content::Receipt(receipt))
@@ -162,7 +177,7 @@ fn expired<'k>(
 }
 
 /// Adds a seq that is higher than all others.
-pub(crate) fn extend(ranges: &mut Vec<Range>, seq: u64) {
+pub(crate) fn push_seq(ranges: &mut Vec<Range>, seq: u64) {
     match ranges.last_mut() {
         Some(range) if range.last + 1 == seq => range.last = seq,
         _ => ranges.push(Range {

@@ -7,13 +7,13 @@
 //! of them are evicted. Their senders have been told that they are delivered, or are told now. The other devices find a
 //! skipped range. So a queue is full only if no device has acknowledged any of its entries.
 
-use roost_base::limits::Bound;
+use roost_base::limits::FairShare;
 use roost_base::types::UserHash;
 use roost_proto::storage::User;
 use roost_proto::v1::Code;
 
 use super::{delivery_receipts, entries};
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
 /// How many entries are evicted for one message. If it needs more room, it is rejected for now, and the retry evicts
@@ -25,113 +25,117 @@ const EVICT_PAGE_ENTRIES_MAX: u64 = 64;
 
 /// Whether a queue takes one more entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Vacancy {
+pub(crate) enum Capacity {
     /// Yes. If more than an eighth of the queue is taken, the entry is `counted` in its sender's share.
-    Free { counted: bool },
+    Available { counted: bool },
     /// Not yet, but a retry may succeed: entries wait for their deletion, or the outbox is full.
-    Later,
+    RetryLater,
     /// No, for this reason.
-    None(Code),
+    Exhausted(Code),
 }
 
 /// Makes room for one more entry of a sender, if there can be any. The caller stores `user`.
-pub(crate) fn make(
-    step: &mut Step<'_, '_>,
+pub(crate) fn ensure_capacity(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     from: UserHash,
     bytes: u64,
-) -> Result<Vacancy, Error> {
-    if is_ample(step, user, bytes) {
-        return Ok(Vacancy::Free { counted: false });
+) -> Result<Capacity, Error> {
+    if is_uncontended(ctx, user, bytes) {
+        return Ok(Capacity::Available { counted: false });
     }
     let mut evicted = 0;
-    while let Some(code) = lack(step, name, user, from, bytes)? {
+    while let Some(code) = exceeded_limit(ctx, name, user, from, bytes)? {
         if user.trimmed_seq < user.done_seq || evicted >= EVICT_STEP_ENTRIES_MAX {
-            return Ok(Vacancy::Later);
+            return Ok(Capacity::RetryLater);
         }
-        match evict(step, name, user)? {
-            Some(0) => return Ok(Vacancy::None(code)),
-            Some(more) => evicted += more,
-            None => return Ok(Vacancy::Later),
+        match evict(ctx, name, user)? {
+            Some(0) => return Ok(Capacity::Exhausted(code)),
+            Some(count) => evicted += count,
+            None => return Ok(Capacity::RetryLater),
         }
     }
-    Ok(Vacancy::Free { counted: true })
+    Ok(Capacity::Available { counted: true })
 }
 
 /// Whether the queue is so empty that one more entry need not count in its holder's share.
-pub(crate) fn is_ample(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
-    let (entries, all_bytes) = bounds(step, user);
-    entries.is_ample(1) && all_bytes.is_ample(bytes)
+pub(crate) fn is_uncontended(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+    let (entries, total_bytes) = queue_limits(ctx, user);
+    entries.is_uncontended(1) && total_bytes.is_uncontended(bytes)
 }
 
 /// Whether there is room for one more entry without removing others.
-pub(crate) fn is_free(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
-    let (entries, all_bytes) = bounds(step, user);
-    entries.has_room(1) && all_bytes.has_room(bytes)
+pub(crate) fn has_capacity(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+    let (entries, total_bytes) = queue_limits(ctx, user);
+    entries.has_capacity(1) && total_bytes.has_capacity(bytes)
 }
 
 /// Whether there is room for a notice that another user has caused. All of them leave half of the queue free: strangers can cause any
 /// number, and nobody answers for them.
-pub(crate) fn is_half_free(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
-    let (entries, all_bytes) = bounds(step, user);
-    entries.allows(user.entries, 1) && all_bytes.allows(user.bytes, bytes)
+pub(crate) fn is_half_free(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+    let (entries, total_bytes) = queue_limits(ctx, user);
+    entries.allows(user.entries, 1) && total_bytes.allows(user.bytes, bytes)
 }
 
 /// Whether a message that nobody sends again still finds room while entries wait for their deletion: up to twice the bounds.
-pub(crate) fn may_overfill(step: &Step<'_, '_>, user: &User, bytes: u64) -> bool {
-    let twice = |bound: Bound| Bound {
-        max: bound.max.saturating_mul(2),
-        ..bound
+pub(crate) fn may_overfill(ctx: &ApplyContext<'_, '_>, user: &User, bytes: u64) -> bool {
+    let doubled = |limit: FairShare| FairShare {
+        max: limit.max.saturating_mul(2),
+        ..limit
     };
-    let (entries, all_bytes) = bounds(step, user);
-    twice(entries).has_room(1) && twice(all_bytes).has_room(bytes)
+    let (entries, total_bytes) = queue_limits(ctx, user);
+    doubled(entries).has_capacity(1) && doubled(total_bytes).has_capacity(bytes)
 }
 
-fn bounds(step: &Step<'_, '_>, user: &User) -> (Bound, Bound) {
-    let entries = Bound {
-        max: step.limits.queue_entries_max,
-        taken: user.entries,
+fn queue_limits(ctx: &ApplyContext<'_, '_>, user: &User) -> (FairShare, FairShare) {
+    let entries = FairShare {
+        max: ctx.limits.queue_entries_max,
+        used: user.entries,
     };
-    let bytes = Bound {
-        max: step.limits.queue_bytes_max,
-        taken: user.bytes,
+    let bytes = FairShare {
+        max: ctx.limits.queue_bytes_max,
+        used: user.bytes,
     };
     (entries, bytes)
 }
 
 /// Why a queue has no room for one more entry of a sender. `None` if there is room.
-fn lack(
-    step: &mut Step<'_, '_>,
+fn exceeded_limit(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &User,
     from: UserHash,
     bytes: u64,
 ) -> Result<Option<Code>, Error> {
-    let (entries, all_bytes) = bounds(step, user);
-    if !entries.has_room(1) || !all_bytes.has_room(bytes) {
+    let (entries, total_bytes) = queue_limits(ctx, user);
+    if !entries.has_capacity(1) || !total_bytes.has_capacity(bytes) {
         return Ok(Some(Code::QueueFull));
     }
-    let held = entries::share(step, name, from)?;
-    let is_allowed = entries.allows(held.entries, 1) && all_bytes.allows(held.bytes, bytes);
+    let held = entries::load_share(ctx, name, from)?;
+    let is_allowed = entries.allows(held.entries, 1) && total_bytes.allows(held.bytes, bytes);
     Ok((!is_allowed).then_some(Code::SenderQuota))
 }
 
 /// Deletes one page of the oldest entries that some device has acknowledged, and returns their number. `None` if the
 /// outbox has no room for the receipts.
-fn evict(step: &mut Step<'_, '_>, name: &str, user: &mut User) -> Result<Option<usize>, Error> {
-    let page = (step.limits.queue_entries_max / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
-    let oldest = entries::headers(step, name, user.done_seq + 1, user.delivered_seq, page)?;
+fn evict(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    user: &mut User,
+) -> Result<Option<usize>, Error> {
+    let page = (ctx.limits.queue_entries_max / 64).clamp(1, EVICT_PAGE_ENTRIES_MAX) as usize;
+    let oldest = entries::headers(ctx, name, user.done_seq + 1, user.delivered_seq, page)?;
     let Some(last) = oldest.last().map(|entry| entry.seq) else {
         return Ok(Some(0));
     };
-    if !delivery_receipts::report(step, name, user, &oldest)? {
+    if !delivery_receipts::report_removed(ctx, name, user, &oldest)? {
         return Ok(None);
     }
-    entries::remove(step, name, user, &oldest)?;
+    entries::remove(ctx, name, user, &oldest)?;
     (user.done_seq, user.trimmed_seq) = (last, last);
     user.reported_seq = user.reported_seq.max(last);
-    step.effects.evicted_entries += oldest.len() as u64;
-    step.wake(name);
+    ctx.effects.evicted_entries += oldest.len() as u64;
+    ctx.wake(name);
     Ok(Some(oldest.len()))
 }

@@ -9,13 +9,13 @@ use roost_base::types::{UserHash, UserId};
 use roost_proto::storage::Number;
 use roost_proto::v1::{Envelope, Relation};
 
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 use crate::storage::keys::Key;
 
 /// The places under which the text of an entry is found.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct IndexRefs {
     conversation: UserHash,
     /// The message's own place. `None` if that is the entry's seq.
     own: Option<u64>,
@@ -23,58 +23,58 @@ pub(crate) struct Places {
     edited: Option<u64>,
 }
 
-impl Places {
+impl IndexRefs {
     /// `None` for most entries: they need no row.
-    pub(crate) fn of(secret: &ClusterSecret, envelope: &Envelope) -> Option<Self> {
-        let is_elsewhere = !(envelope.group.is_empty() && envelope.to.is_empty());
+    pub(crate) fn from_envelope(secret: &ClusterSecret, envelope: &Envelope) -> Option<Self> {
+        let has_foreign_ref = !(envelope.group.is_empty() && envelope.to.is_empty());
         // Notices of a group cannot be edited or deleted.
         let own = envelope
             .message_ref
-            .filter(|_| is_elsewhere && !envelope.from.is_empty());
-        let about = envelope.relates_to.as_deref();
-        let edited = about.filter(|about| about.relation() == Relation::Edit);
-        let places = Self {
-            conversation: conversation(secret, envelope),
-            own: own.map(|place| place.seq),
-            edited: edited.map(|about| about.message_ref.unwrap_or_default().seq),
+            .filter(|_| has_foreign_ref && !envelope.from.is_empty());
+        let relates_to = envelope.relates_to.as_deref();
+        let edited = relates_to.filter(|relates_to| relates_to.relation() == Relation::Edit);
+        let refs = Self {
+            conversation: conversation_hash(secret, envelope),
+            own: own.map(|message_ref| message_ref.seq),
+            edited: edited.map(|relates_to| relates_to.message_ref.unwrap_or_default().seq),
         };
-        (places.own.is_some() || places.edited.is_some()).then_some(places)
+        (refs.own.is_some() || refs.edited.is_some()).then_some(refs)
     }
 }
 
 /// Notes the places of a new entry.
-pub(crate) fn note(step: &mut Step<'_, '_>, name: &str, seq: u64, envelope: &Envelope) {
-    let Some(places) = Places::of(step.secret, envelope) else {
+pub(crate) fn insert(ctx: &mut ApplyContext<'_, '_>, name: &str, seq: u64, envelope: &Envelope) {
+    let Some(refs) = IndexRefs::from_envelope(ctx.secret, envelope) else {
         return;
     };
-    let (home, conversation) = (step.home(), places.conversation);
+    let (home, conversation) = (ctx.home(), refs.conversation);
     let row = Number { number: seq };
-    if let Some(place) = places.own {
-        let key = Key::Text(home, name, conversation, place, false);
-        step.txn.put_row(&key, &row);
+    if let Some(message_ref) = refs.own {
+        let key = Key::MessageIndex(home, name, conversation, message_ref, false);
+        ctx.txn.put_row(&key, &row);
     }
-    if let Some(place) = places.edited {
-        let key = Key::Text(home, name, conversation, place, true);
-        step.txn.put_row(&key, &row);
+    if let Some(message_ref) = refs.edited {
+        let key = Key::MessageIndex(home, name, conversation, message_ref, true);
+        ctx.txn.put_row(&key, &row);
     }
 }
 
 /// Forgets the places of an entry that is deleted. A later edit may have taken the place of an earlier one.
-pub(crate) fn forget(
-    step: &mut Step<'_, '_>,
+pub(crate) fn remove(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     seq: u64,
-    places: &Places,
+    refs: &IndexRefs,
 ) -> Result<(), Error> {
-    let (home, conversation) = (step.home(), places.conversation);
-    if let Some(place) = places.own {
-        let key = Key::Text(home, name, conversation, place, false);
-        step.txn.delete_row(&key);
+    let (home, conversation) = (ctx.home(), refs.conversation);
+    if let Some(message_ref) = refs.own {
+        let key = Key::MessageIndex(home, name, conversation, message_ref, false);
+        ctx.txn.delete_row(&key);
     }
-    if let Some(place) = places.edited {
-        let key = Key::Text(home, name, conversation, place, true);
-        if step.txn.row(&key)? == Some(Number { number: seq }) {
-            step.txn.delete_row(&key);
+    if let Some(message_ref) = refs.edited {
+        let key = Key::MessageIndex(home, name, conversation, message_ref, true);
+        if ctx.txn.row(&key)? == Some(Number { number: seq }) {
+            ctx.txn.delete_row(&key);
         }
     }
     Ok(())
@@ -83,23 +83,23 @@ pub(crate) fn forget(
 /// The entries that have the text of the message with this place, in the conversation of `envelope`: the message itself, if it has a row, and
 /// its newest edit. Earlier edits have lost their text.
 pub(crate) fn find(
-    step: &Step<'_, '_>,
+    ctx: &ApplyContext<'_, '_>,
     name: &str,
     envelope: &Envelope,
-    place: u64,
+    message_ref: u64,
 ) -> Result<Vec<u64>, Error> {
-    let conversation = conversation(step.secret, envelope);
+    let conversation = conversation_hash(ctx.secret, envelope);
     let mut seqs = Vec::new();
     for is_edit in [false, true] {
-        let key = Key::Text(step.home(), name, conversation, place, is_edit);
-        let row: Option<Number> = step.txn.row(&key)?;
+        let key = Key::MessageIndex(ctx.home(), name, conversation, message_ref, is_edit);
+        let row: Option<Number> = ctx.txn.row(&key)?;
         seqs.extend(row.map(|row| row.number));
     }
     Ok(seqs)
 }
 
 /// Stands for a group, or for the other one of two people.
-pub(crate) fn conversation(secret: &ClusterSecret, envelope: &Envelope) -> UserHash {
+pub(crate) fn conversation_hash(secret: &ClusterSecret, envelope: &Envelope) -> UserHash {
     let Envelope {
         group, to, from, ..
     } = envelope;

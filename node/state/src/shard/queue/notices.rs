@@ -9,7 +9,7 @@ use roost_proto::v1::{
 };
 
 use super::{entries, eviction};
-use crate::shard::engine::apply_context::{DAY_MS, Step};
+use crate::shard::engine::apply_context::{ApplyContext, DAY_MS};
 use crate::storage::Error;
 
 /// How long a notice waits for a device.
@@ -25,43 +25,43 @@ pub(crate) enum DeviceChange {
 }
 
 /// Tells the user's present devices about a change of the devices. The caller stores `user`.
-pub(crate) fn tell(
-    step: &mut Step<'_, '_>,
+pub(crate) fn notify_device_change(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     device: &Device,
     change: DeviceChange,
 ) -> Result<(), Error> {
-    let about = DeviceNotice {
+    let details = DeviceNotice {
         device: device.device,
         name: device.name.clone(),
         was_idle: change == DeviceChange::WasIdle,
     };
     let notice = match change {
-        DeviceChange::Added => notice::Notice::DeviceAdded(about),
-        DeviceChange::Removed | DeviceChange::WasIdle => notice::Notice::DeviceRemoved(about),
+        DeviceChange::Added => notice::Notice::DeviceAdded(details),
+        DeviceChange::Removed | DeviceChange::WasIdle => notice::Notice::DeviceRemoved(details),
     };
-    append(step, name, user, notice)
+    append(ctx, name, user, notice)
 }
 
 /// Tells the user's devices about a change of the contact list. The caller stores `user`.
-pub(crate) fn tell_contact(
-    step: &mut Step<'_, '_>,
+pub(crate) fn notify_contact_change(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     contact: Contact,
-    word: Subscription,
+    action: Subscription,
 ) -> Result<(), Error> {
     let notice = notice::Notice::ContactChanged(ContactNotice {
         contact: Some(contact),
-        action: word.into(),
+        action: action.into(),
     });
-    append(step, name, user, notice)
+    append(ctx, name, user, notice)
 }
 
 /// Tells the user's devices that another user is blocked, or no longer. The caller stores `user`.
-pub(crate) fn tell_block(
-    step: &mut Step<'_, '_>,
+pub(crate) fn notify_block_change(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     peer: &str,
@@ -71,12 +71,12 @@ pub(crate) fn tell_block(
         user: peer.to_owned(),
         blocked,
     });
-    append(step, name, user, notice)
+    append(ctx, name, user, notice)
 }
 
 /// Tells the user's devices that one of them, or an administrator, has changed the registration lock. The caller stores `user`.
-pub(crate) fn tell_lock(
-    step: &mut Step<'_, '_>,
+pub(crate) fn notify_lock_change(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     by_device: u32,
@@ -89,43 +89,43 @@ pub(crate) fn tell_lock(
         name: by.map_or_else(String::new, |device| device.name.clone()),
         is_set,
     });
-    append(step, name, user, notice)
+    append(ctx, name, user, notice)
 }
 
 /// Tells a user that a member of a group does not get a message. False if the user does not exist.
-pub(crate) fn tell_undelivered(
-    step: &mut Step<'_, '_>,
+pub(crate) fn notify_undelivered(
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
-    what: &UndeliveredNotice,
+    undelivered: &UndeliveredNotice,
 ) -> Result<bool, Error> {
-    if !step.owns(name) {
+    if !ctx.owns(name) {
         return Ok(false);
     }
-    let Some(mut user) = step.account(name)? else {
+    let Some(mut user) = ctx.account(name)? else {
         return Ok(false);
     };
-    let notice = notice::Notice::Undelivered(what.clone());
-    append(step, name, &mut user, notice)?;
-    step.txn.put_user(name, user);
+    let notice = notice::Notice::Undelivered(undelivered.clone());
+    append(ctx, name, &mut user, notice)?;
+    ctx.txn.put_user(name, user);
     Ok(true)
 }
 
 /// A notice as an entry of a queue.
-pub(crate) fn envelope(step: &Step<'_, '_>, notice: notice::Notice) -> Envelope {
+pub(crate) fn envelope(ctx: &ApplyContext<'_, '_>, notice: notice::Notice) -> Envelope {
     let notice = Notice {
         notice: Some(notice),
     };
     Envelope {
         kind: Kind::Notice.into(),
         body: notice.encode_to_vec().into(),
-        sent_at_ms: step.clients_now(),
+        sent_at_ms: ctx.client_now(),
         ..Envelope::default()
     }
 }
 
 /// The notice is dropped if the queue has no room for it, and if the user has no device.
 fn append(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     notice: notice::Notice,
@@ -136,20 +136,23 @@ fn append(
     );
     let peer = match &notice {
         notice::Notice::ContactChanged(change) if change.action() != Subscription::Unspecified => {
-            change.contact.as_ref().map(|peer| step.hash(&peer.user))
+            change
+                .contact
+                .as_ref()
+                .map(|peer| ctx.user_hash(&peer.user))
         }
         _ => None,
     };
-    let envelope = envelope(step, notice);
+    let envelope = envelope(ctx, notice);
     let bytes = entries::entry_bytes(&envelope);
-    let holder = peer.filter(|_| !eviction::is_ample(step, user, bytes));
-    let has_room = if is_by_others {
-        eviction::is_half_free(step, user, bytes)
+    let holder = peer.filter(|_| !eviction::is_uncontended(ctx, user, bytes));
+    let has_capacity = if is_by_others {
+        eviction::is_half_free(ctx, user, bytes)
     } else {
-        eviction::is_free(step, user, bytes)
+        eviction::has_capacity(ctx, user, bytes)
     };
-    if !user.devices.is_empty() && has_room {
-        entries::append(step, name, user, envelope, TTL_MS, holder)?;
+    if !user.devices.is_empty() && has_capacity {
+        entries::append(ctx, name, user, envelope, TTL_MS, holder)?;
     }
     Ok(())
 }

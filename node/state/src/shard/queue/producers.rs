@@ -3,21 +3,21 @@
 use roost_proto::storage::{Producer, SendItem};
 use roost_proto::v1::{Code, Error as Rejection};
 
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::rejection::rejection;
 
 /// The position that the item's chain expects next. `None` for an unknown chain.
-pub(crate) fn expected(chains: &[Producer], item: &SendItem) -> Option<u64> {
-    let known = chains
+pub(crate) fn expected_position(producers: &[Producer], item: &SendItem) -> Option<u64> {
+    let existing = producers
         .iter()
-        .find(|known| known.producer_id == item.producer_id);
-    known.map(|chain| chain.next_position)
+        .find(|existing| existing.producer_id == item.producer_id);
+    existing.map(|producer| producer.next_position)
 }
 
 /// Rejects an item that is not at its chain's next position.
-pub(crate) fn check(chains: &[Producer], item: &SendItem) -> Result<(), Rejection> {
-    let known = expected(chains, item);
-    let expected = known.unwrap_or(1);
+pub(crate) fn check(producers: &[Producer], item: &SendItem) -> Result<(), Rejection> {
+    let existing = expected_position(producers, item);
+    let expected = existing.unwrap_or(1);
     if item.position == expected {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub(crate) fn check(chains: &[Producer], item: &SendItem) -> Result<(), Rejectio
             "the position was answered, and the answer is no longer kept",
         ));
     }
-    let gap = match known {
+    let gap = match existing {
         Some(_) => rejection(Code::PositionGap, "an earlier position is missing"),
         None => rejection(
             Code::UnknownProducer,
@@ -35,41 +35,41 @@ pub(crate) fn check(chains: &[Producer], item: &SendItem) -> Result<(), Rejectio
         ),
     };
     Err(Rejection {
-        expected_position: known.unwrap_or(0),
+        expected_position: existing.unwrap_or(0),
         ..gap
     })
 }
 
 /// Takes the item's position. A new chain may replace the one that was unused for the longest time.
-pub(crate) fn advance(step: &Step<'_, '_>, chains: &mut Vec<Producer>, item: &SendItem) {
-    let moved = Producer {
+pub(crate) fn advance(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>, item: &SendItem) {
+    let updated = Producer {
         producer_id: item.producer_id,
         next_position: item.position.saturating_add(1),
-        used_ms: step.now(),
+        used_ms: ctx.now(),
     };
-    if let Some(known) = chains
+    if let Some(existing) = producers
         .iter_mut()
-        .find(|known| known.producer_id == item.producer_id)
+        .find(|existing| existing.producer_id == item.producer_id)
     {
-        *known = moved;
+        *existing = updated;
         return;
     }
-    let max = step.limits.producers_max.max(1) as usize;
-    while chains.len() >= max {
-        let idle = chains
+    let max = ctx.limits.producers_max.max(1) as usize;
+    while producers.len() >= max {
+        let least_recent = producers
             .iter()
             .enumerate()
             .min_by_key(|(_, c)| (c.used_ms, c.producer_id));
-        let at = idle.map_or(0, |(at, _)| at);
-        chains.remove(at);
+        let index = least_recent.map_or(0, |(index, _)| index);
+        producers.remove(index);
     }
-    chains.push(moved);
+    producers.push(updated);
 }
 
 /// Removes chains that were unused for a whole window. False if there was nothing to remove.
-pub(crate) fn prune(step: &Step<'_, '_>, chains: &mut Vec<Producer>) -> bool {
-    let (now, window) = (step.now(), step.limits.dedup_window_ms);
-    let before = chains.len();
-    chains.retain(|chain| chain.used_ms.saturating_add(window) >= now);
-    before != chains.len()
+pub(crate) fn prune(ctx: &ApplyContext<'_, '_>, producers: &mut Vec<Producer>) -> bool {
+    let (now, window) = (ctx.now(), ctx.limits.dedup_window_ms);
+    let before = producers.len();
+    producers.retain(|producer| producer.used_ms.saturating_add(window) >= now);
+    before != producers.len()
 }

@@ -10,49 +10,53 @@
 use roost_proto::storage::{MessageCopy, Outcome, Read, User};
 use roost_proto::v1::{Envelope, ReadNotice, notice};
 
-use super::eviction::Vacancy;
+use super::eviction::Capacity;
 use super::{delivery_receipts, entries, eviction, notices, read_marks, redaction};
 use crate::shard::accounts::media;
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::storage::Error;
 
 /// Adds a copy to the queue of its sender. A copy that finds no room is dropped and counted. False if the sender's account or
 /// the sending device does not exist.
-pub(crate) fn take(step: &mut Step<'_, '_>, name: &str, copy: &MessageCopy) -> Result<bool, Error> {
-    let Some(envelope) = copy.envelope.clone().filter(|_| step.owns(name)) else {
+pub(crate) fn accept(
+    ctx: &mut ApplyContext<'_, '_>,
+    name: &str,
+    copy: &MessageCopy,
+) -> Result<bool, Error> {
+    let Some(envelope) = copy.envelope.clone().filter(|_| ctx.owns(name)) else {
         return Ok(false);
     };
     // Device numbers are never used again. So an account that was removed and created again gets no copies of earlier messages.
-    let Some((mut user, _)) = step.device(name, envelope.device)? else {
+    let Some((mut user, _)) = ctx.device(name, envelope.device)? else {
         return Ok(false);
     };
     // The copy may be too late for the other devices, or have no room. The text that it takes back must still disappear.
-    redaction::withdraw(step, name, &mut user, &envelope)?;
-    media::note_sent(step, name, &envelope)?;
-    let ttl_ms = copy.expires_ms.saturating_sub(step.now());
+    redaction::redact(ctx, name, &mut user, &envelope)?;
+    media::record_sent(ctx, name, &envelope)?;
+    let ttl_ms = copy.expires_ms.saturating_sub(ctx.now());
     if ttl_ms > 0 && user.devices.len() > 1 {
-        append(step, name, &mut user, envelope, ttl_ms)?;
+        append(ctx, name, &mut user, envelope, ttl_ms)?;
     }
-    step.txn.put_user(name, user);
+    ctx.txn.put_user(name, user);
     Ok(true)
 }
 
 /// Sets a read mark, and tells the user's other devices if the mark has moved.
-pub(crate) fn read(step: &mut Step<'_, '_>, read: &Read) -> Result<Outcome, Error> {
+pub(crate) fn mark_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<Outcome, Error> {
     if !read.copies {
-        return read_marks::read(step, read);
+        return read_marks::mark_read(ctx, read);
     }
-    let before = read_marks::mark(step, read)?;
-    let outcome = read_marks::read(step, read)?;
-    if read_marks::mark(step, read)? > before {
-        tell_read(step, read)?;
+    let before = read_marks::current_mark(ctx, read)?;
+    let outcome = read_marks::mark_read(ctx, read)?;
+    if read_marks::current_mark(ctx, read)? > before {
+        notify_read(ctx, read)?;
     }
     Ok(outcome)
 }
 
 /// The notice is dropped if the queue is more than half full: it must never take the room of a message.
-fn tell_read(step: &mut Step<'_, '_>, read: &Read) -> Result<(), Error> {
-    let Some((mut user, _)) = step.device(&read.user, read.device)? else {
+fn notify_read(ctx: &mut ApplyContext<'_, '_>, read: &Read) -> Result<(), Error> {
+    let Some((mut user, _)) = ctx.device(&read.user, read.device)? else {
         return Ok(());
     };
     let notice = notice::Notice::Read(ReadNotice {
@@ -63,36 +67,35 @@ fn tell_read(step: &mut Step<'_, '_>, read: &Read) -> Result<(), Error> {
         from: read.user.clone(),
         device: read.device,
         to: read.from.clone(),
-        ..notices::envelope(step, notice)
+        ..notices::envelope(ctx, notice)
     };
-    if user.devices.len() > 1
-        && eviction::is_half_free(step, &user, entries::entry_bytes(&envelope))
+    if user.devices.len() > 1 && eviction::is_half_free(ctx, &user, entries::entry_bytes(&envelope))
     {
         let ttl_ms = notices::TTL_MS;
-        let seq = entries::append(step, &read.user, &mut user, envelope, ttl_ms, None)?;
-        delivery_receipts::pass_newest(&mut user, seq);
-        step.txn.put_user(&read.user, user);
+        let seq = entries::append(ctx, &read.user, &mut user, envelope, ttl_ms, None)?;
+        delivery_receipts::skip_newest(&mut user, seq);
+        ctx.txn.put_user(&read.user, user);
     }
     Ok(())
 }
 
 /// Adds the copy to the queue, if there is room. The caller stores `user`.
 fn append(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     name: &str,
     user: &mut User,
     envelope: Envelope,
     ttl_ms: u64,
 ) -> Result<(), Error> {
     let bytes = entries::entry_bytes(&envelope);
-    let from = step.hash(name);
-    match eviction::make(step, name, user, from, bytes)? {
-        Vacancy::Free { counted } => {
-            let seq = entries::append(step, name, user, envelope, ttl_ms, counted.then_some(from))?;
+    let from = ctx.user_hash(name);
+    match eviction::ensure_capacity(ctx, name, user, from, bytes)? {
+        Capacity::Available { counted } => {
+            let seq = entries::append(ctx, name, user, envelope, ttl_ms, counted.then_some(from))?;
             // The sending device has the message.
-            delivery_receipts::pass_newest(user, seq);
+            delivery_receipts::skip_newest(user, seq);
         }
-        Vacancy::Later | Vacancy::None(_) => step.effects.dropped_copies += 1,
+        Capacity::RetryLater | Capacity::Exhausted(_) => ctx.effects.dropped_copies += 1,
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use roost_proto::storage::{
 };
 use roost_proto::v1::Contact;
 
-use super::{Reader, decoded};
+use super::{Reader, decode_rows};
 use crate::shard::engine::numbered_rows;
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -21,7 +21,7 @@ impl Reader<'_> {
         let rows = self
             .store
             .scan(Column::State, keys::blocks_of(self.home, name));
-        let rows = decoded(rows, usize::MAX, |key, _, _| {
+        let rows = decode_rows(rows, usize::MAX, |key, _, _| {
             Ok(match key {
                 Key::Block(_, _, blocked) => Some(blocked.to_owned()),
                 _ => None,
@@ -38,8 +38,8 @@ impl Reader<'_> {
         let rows = self
             .store
             .scan(Column::State, keys::contacts_of(self.home, name));
-        let rows = decoded(rows, usize::MAX, |key, bytes, value| {
-            let contact: Contact = value::decode(key.what(), bytes, value)?;
+        let rows = decode_rows(rows, usize::MAX, |key, bytes, value| {
+            let contact: Contact = value::decode(key.kind_name(), bytes, value)?;
             Ok(match key {
                 Key::Contact(_, _, user) => Some(Contact {
                     user: user.to_owned(),
@@ -77,7 +77,7 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// As [`Reader::applied`].
-    pub fn has_heard_from(
+    pub fn is_known_peer(
         &self,
         secret: &ClusterSecret,
         name: &str,
@@ -115,7 +115,7 @@ impl Reader<'_> {
     pub fn topics(&self, name: &str) -> Result<Vec<String>, Error> {
         let range = keys::topics_of(self.home, name);
         let rows = self.store.scan(Column::State, range);
-        let names = decoded(rows, usize::MAX, |key, _, _| {
+        let names = decode_rows(rows, usize::MAX, |key, _, _| {
             Ok(match key {
                 Key::Topic(_, _, topic) => Some(topic.to_owned()),
                 _ => None,
@@ -140,8 +140,8 @@ impl Reader<'_> {
     ///
     /// # Errors
     /// As [`Reader::applied`].
-    pub fn group_ticks(&self, name: &str, seq: u64) -> Result<Option<GroupReceipts>, Error> {
-        value::get(self.store, &Key::GroupTicks(self.home, name, seq))
+    pub fn group_receipts(&self, name: &str, seq: u64) -> Result<Option<GroupReceipts>, Error> {
+        value::get(self.store, &Key::GroupReceipts(self.home, name, seq))
     }
 
     /// The addresses and names of the groups that a user belongs to, in order.
@@ -151,8 +151,8 @@ impl Reader<'_> {
     pub fn memberships(&self, name: &str) -> Result<Vec<(String, String)>, Error> {
         let range = keys::memberships_of(self.home, name);
         let rows = self.store.scan(Column::State, range);
-        let groups = decoded(rows, usize::MAX, |key, bytes, value| {
-            let row: MembershipRow = value::decode(key.what(), bytes, value)?;
+        let groups = decode_rows(rows, usize::MAX, |key, bytes, value| {
+            let row: MembershipRow = value::decode(key.kind_name(), bytes, value)?;
             Ok(match key {
                 Key::Membership(_, _, group) => Some((group.to_owned(), row.name)),
                 _ => None,
@@ -168,8 +168,8 @@ impl Reader<'_> {
     pub fn items(&self, name: &str, topic: &str) -> Result<Vec<(String, ItemRow)>, Error> {
         let range = keys::items_of(self.home, name, topic);
         let rows = self.store.scan(Column::State, range);
-        let items = decoded(rows, usize::MAX, |key, bytes, value| {
-            let item: ItemRow = value::decode(key.what(), bytes, value)?;
+        let items = decode_rows(rows, usize::MAX, |key, bytes, value| {
+            let item: ItemRow = value::decode(key.kind_name(), bytes, value)?;
             Ok(match key {
                 Key::Item(_, _, _, id) => Some((id.to_owned(), item)),
                 _ => None,

@@ -23,10 +23,10 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// A page of what the shard stores about a user. Empty if there is no such account.
 pub fn export(reader: &Reader<'_>, request: &ExportUser) -> Result<UserExport, storage::Error> {
-    page(reader, &request.user, &request.from)
+    export_page(reader, &request.user, &request.from)
 }
 
-fn page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExport, storage::Error> {
+fn export_page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExport, storage::Error> {
     let mut page = UserExport::default();
     let Some(user) = reader.user(name)?.filter(|user| !user.removed) else {
         return Ok(page);
@@ -34,7 +34,7 @@ fn page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExport, stor
     let mut bytes = 0;
     for row in reader.rows_of_user(name, from) {
         let row = row?;
-        let exported = exported(name, &user, &row)?;
+        let exported = export_row(name, &user, &row)?;
         bytes += exported.iter().map(|row| row.json.len()).sum::<usize>();
         let rows = page.rows.len() + exported.len();
         if !page.rows.is_empty() && (rows > PAGE_ROWS_MAX || bytes > PAGE_BYTES_MAX) {
@@ -47,38 +47,38 @@ fn page(reader: &Reader<'_>, name: &str, from: &[u8]) -> Result<UserExport, stor
 }
 
 /// What one stored row says about the user. Empty for rows that only help to find others.
-fn exported(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, storage::Error> {
+fn export_row(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, storage::Error> {
     let key = Key::decode(Column::State, &row.key)?;
-    let what = key.what();
+    let row_kind = key.kind_name();
     let value = row.value.clone();
     Ok(match key {
         Key::User(..) => {
             let devices = user
                 .devices
                 .iter()
-                .map(|device| ("device", of_device(device)));
-            let rows = std::iter::once(("account", of_account(name, user))).chain(devices);
-            rows.map(|(kind, json)| exported_row(kind, &json)).collect()
+                .map(|device| ("device", device_json(device)));
+            let rows = std::iter::once(("account", account_json(name, user))).chain(devices);
+            rows.map(|(kind, json)| json_row(kind, &json)).collect()
         }
         Key::Entry(_, _, seq) if seq > user.done_seq => {
-            let entry = value::decode(what, &row.key, value)?;
-            vec![exported_row("message", &of_entry(seq, entry))]
+            let entry = value::decode(row_kind, &row.key, value)?;
+            vec![json_row("message", &entry_json(seq, entry))]
         }
         Key::ReadMark(_, _, sender) => {
-            let mark: ReadMarkRow = value::decode(what, &row.key, value)?;
+            let mark: ReadMarkRow = value::decode(row_kind, &row.key, value)?;
             // The shard itself does not know the sender's name here.
             let sender = u128::from_be_bytes(sender.0);
             let json =
                 json!({ "sender_hash": format!("{sender:032x}"), "up_to_seq": mark.up_to_seq });
-            vec![exported_row("read_mark", &json)]
+            vec![json_row("read_mark", &json)]
         }
         Key::Receipt(..) => {
-            let row: ReceiptRow = value::decode(what, &row.key, value)?;
-            let json = of_receipt(&row.receipt.unwrap_or_default(), row.written_ms);
-            vec![exported_row("receipt", &json)]
+            let row: ReceiptRow = value::decode(row_kind, &row.key, value)?;
+            let json = receipt_json(&row.receipt.unwrap_or_default(), row.written_ms);
+            vec![json_row("receipt", &json)]
         }
         Key::AccountRow(..) => {
-            let row: AccountRow = value::decode(what, &row.key, value)?;
+            let row: AccountRow = value::decode(row_kind, &row.key, value)?;
             let targets = row.push_targets.iter().map(|target| {
                 json!({ "device": target.device, "service": target.service().as_str_name() })
             });
@@ -86,65 +86,62 @@ fn exported(name: &str, user: &User, row: &UserRow) -> Result<Vec<ExportedRow>, 
                 "has_registration_lock": !row.lock_hash.is_empty(),
                 "push_targets": targets.collect::<Vec<_>>(),
             });
-            vec![exported_row("settings", &json)]
+            vec![json_row("settings", &json)]
         }
         Key::Lookups(..) => {
-            let row: Lookups = value::decode(what, &row.key, value)?;
+            let row: Lookups = value::decode(row_kind, &row.key, value)?;
             // The shard has only hashes of these users.
             let json = json!({ "users": row.peers.len() });
-            vec![exported_row("lookups", &json)]
+            vec![json_row("lookups", &json)]
         }
         Key::Block(_, _, blocked) => {
-            vec![exported_row("blocked_user", &json!({ "user": blocked }))]
+            vec![json_row("blocked_user", &json!({ "user": blocked }))]
         }
         Key::Contact(_, _, user) => {
-            let contact: Contact = value::decode(what, &row.key, value)?;
-            vec![exported_row("contact", &of_contact(user, &contact))]
+            let contact: Contact = value::decode(row_kind, &row.key, value)?;
+            vec![json_row("contact", &contact_json(user, &contact))]
         }
         Key::Profile(..) => {
-            let profile: Profile = value::decode(what, &row.key, value)?;
+            let profile: Profile = value::decode(row_kind, &row.key, value)?;
             let json = json!({
                 "name": profile.name,
                 "avatar_type": profile.avatar_type,
-                "picture_base64": STANDARD.encode(&profile.avatar),
+                "avatar_base64": STANDARD.encode(&profile.avatar),
                 "contacts_only": profile.contacts_only,
                 "is_unlisted": profile.is_unlisted,
             });
-            vec![exported_row("profile", &json)]
+            vec![json_row("profile", &json)]
         }
         Key::Item(_, _, topic, id) => {
-            let item: ItemRow = value::decode(what, &row.key, value)?;
+            let item: ItemRow = value::decode(row_kind, &row.key, value)?;
             let json = json!({ "topic": topic, "item": id, "payload": item.payload });
-            vec![exported_row("published", &json)]
+            vec![json_row("published", &json)]
         }
         Key::Membership(_, _, group) => {
-            let row: MembershipRow = value::decode(what, &row.key, value)?;
+            let row: MembershipRow = value::decode(row_kind, &row.key, value)?;
             let json = json!({ "group": group, "name": row.name });
-            vec![exported_row("group", &json)]
+            vec![json_row("group", &json)]
         }
         Key::Media(_, _, id) => {
-            let media: Media = value::decode(what, &row.key, value)?;
+            let media: Media = value::decode(row_kind, &row.key, value)?;
             let json = json!({ "id": id, "type": media.r#type, "size": media.size, "reader": media.reader });
-            vec![exported_row("file", &json)]
+            vec![json_row("file", &json)]
         }
         Key::FormerDevice(_, _, device) => {
-            vec![exported_row(
-                "former_device",
-                &json!({ "device": device.0 }),
-            )]
+            vec![json_row("former_device", &json!({ "device": device.0 }))]
         }
         _ => Vec::new(),
     })
 }
 
-fn exported_row(kind: &str, json: &Value) -> ExportedRow {
+fn json_row(kind: &str, json: &Value) -> ExportedRow {
     ExportedRow {
         kind: kind.to_owned(),
         json: json.to_string(),
     }
 }
 
-fn of_account(name: &str, user: &User) -> Value {
+fn account_json(name: &str, user: &User) -> Value {
     json!({
         "user": name,
         "incarnation": user.incarnation,
@@ -154,7 +151,7 @@ fn of_account(name: &str, user: &User) -> Value {
     })
 }
 
-fn of_device(device: &Device) -> Value {
+fn device_json(device: &Device) -> Value {
     json!({
         "device": device.device,
         "name": device.name,
@@ -165,7 +162,7 @@ fn of_device(device: &Device) -> Value {
     })
 }
 
-fn of_contact(user: &str, contact: &Contact) -> Value {
+fn contact_json(user: &str, contact: &Contact) -> Value {
     json!({
         "user": user,
         "name": contact.name,
@@ -178,7 +175,7 @@ fn of_contact(user: &str, contact: &Contact) -> Value {
     })
 }
 
-fn of_entry(seq: u64, entry: Entry) -> Value {
+fn entry_json(seq: u64, entry: Entry) -> Value {
     let envelope = entry.envelope.unwrap_or_default();
     let mut fields = json!({
         "seq": seq,
@@ -203,7 +200,7 @@ fn of_entry(seq: u64, entry: Entry) -> Value {
     fields
 }
 
-fn of_receipt(receipt: &Receipt, written_ms: u64) -> Value {
+fn receipt_json(receipt: &Receipt, written_ms: u64) -> Value {
     let pairs = |ranges: &[Range]| -> Vec<Value> {
         let pairs = ranges.iter().map(|range| json!([range.first, range.last]));
         pairs.collect()
@@ -240,7 +237,7 @@ mod tests {
     };
 
     /// The state after these commands, with one read mark of Bob.
-    fn store(commands: Vec<command::Command>) -> MemoryStore {
+    fn store_with(commands: Vec<command::Command>) -> MemoryStore {
         let store = MemoryStore::new();
         let machine = UserShard {
             shard: SHARD,
@@ -273,9 +270,9 @@ mod tests {
     /// All pages, and the rows of all pages as (kind, JSON).
     fn export(store: &MemoryStore, name: &str) -> (Vec<UserExport>, Vec<(String, Value)>) {
         let reader = Reader::new(store, HOME);
-        let mut pages = vec![page(&reader, name, b"").unwrap()];
+        let mut pages = vec![export_page(&reader, name, b"").unwrap()];
         while let Some(last) = pages.last().filter(|last| !last.next.is_empty()) {
-            pages.push(page(&reader, name, &last.next).unwrap());
+            pages.push(export_page(&reader, name, &last.next).unwrap());
         }
         let rows = pages.iter().flat_map(|page| &page.rows);
         let rows = rows.map(|row| (row.kind.clone(), serde_json::from_str(&row.json).unwrap()));
@@ -284,8 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn an_export_has_everything_but_keys() {
-        let store = store(vec![add("bob"), add("bobby"), messages("bob", 1..=2)]);
+    fn export_contains_everything_except_device_keys() {
+        let store = store_with(vec![add("bob"), add("bobby"), messages("bob", 1..=2)]);
         let (_, rows) = export(&store, "bob");
         let kinds: Vec<&str> = rows.iter().map(|(kind, _)| kind.as_str()).collect();
         assert_eq!(
@@ -305,11 +302,11 @@ mod tests {
 
     /// Goal: pages are bounded, and together they have each row once. Method: more messages than two pages hold.
     #[test]
-    fn pages_continue_where_the_last_one_ended() {
+    fn each_page_resumes_after_the_previous_one() {
         let count = 2 * PAGE_ROWS_MAX as u64;
         let sent = (1..=count).step_by(100);
         let sent = sent.map(|first| messages("bob", first..=first + 99));
-        let store = store(std::iter::once(add("bob")).chain(sent).collect());
+        let store = store_with(std::iter::once(add("bob")).chain(sent).collect());
         let (pages, rows) = export(&store, "bob");
         assert_eq!(pages.len(), 3);
         assert!(pages.iter().all(|page| page.rows.len() <= PAGE_ROWS_MAX));

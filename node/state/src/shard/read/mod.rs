@@ -9,7 +9,7 @@ mod queue;
 use bytes::Bytes;
 pub use export::export;
 pub use queue::{OLDEST_QUEUES_MAX, Slice};
-use roost_base::admission::queues_of;
+use roost_base::admission::queue_count;
 use roost_base::types::{DeviceId, ShardId, UserId};
 use roost_proto::storage::outbox_item::Content;
 use roost_proto::storage::{
@@ -103,10 +103,10 @@ impl<'a> Reader<'a> {
     pub fn media_page(&self, after: &mut Option<(String, String)>) -> Result<MediaPage, Error> {
         let last = after.as_ref().map(|(user, id)| (&**user, &**id));
         let rows = self.store.scan(Column::State, keys::media(self.home, last));
-        let rows = decoded(rows, PAGE_FILES, |key, bytes, value| {
+        let rows = decode_rows(rows, PAGE_FILES, |key, bytes, value| {
             Ok(match key {
                 Key::Media(_, user, id) => {
-                    let media = value::decode(key.what(), bytes, value)?;
+                    let media = value::decode(key.kind_name(), bytes, value)?;
                     Some((user.to_owned(), id.to_owned(), media))
                 }
                 _ => None,
@@ -132,10 +132,10 @@ impl<'a> Reader<'a> {
             range.start = Key::Job(self.home, id.due_ms, id.number.saturating_add(1)).encode();
         }
         let rows = self.store.scan(Column::State, range);
-        let rows = decoded(rows, max, |key, bytes, value| {
+        let rows = decode_rows(rows, max, |key, bytes, value| {
             Ok(match key {
                 Key::Job(_, due_ms, number) => {
-                    let job: Job = value::decode(key.what(), bytes, value)?;
+                    let job: Job = value::decode(key.kind_name(), bytes, value)?;
                     Some((JobId { due_ms, number }, job))
                 }
                 _ => None,
@@ -163,7 +163,7 @@ impl<'a> Reader<'a> {
             let (number, row): (u64, OutboxRow) = row?;
             let item = row.item.unwrap_or_default();
             bytes += item_bytes(&item);
-            queues = queues.saturating_add(queues_of(&item));
+            queues = queues.saturating_add(queue_count(&item));
             if !items.is_empty() && (bytes > bytes_max || queues > max) {
                 break;
             }
@@ -188,7 +188,7 @@ impl<'a> Reader<'a> {
     pub fn outbox_heads(&self) -> Result<Vec<(ShardId, OutboxHead)>, Error> {
         let range = keys::outbox_heads(self.home);
         let rows = self.store.scan(Column::State, range);
-        let rows = decoded(rows, usize::MAX, |parsed, key, value| {
+        let rows = decode_rows(rows, usize::MAX, |parsed, key, value| {
             let head: OutboxHead = value::decode("outbox head", key, value)?;
             Ok(match parsed {
                 Key::OutboxHead(_, destination) => Some((destination, head)),
@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// As [`Reader::applied`].
     pub fn due_expiries(&self, now_ms: u64, max: usize) -> Result<Vec<UserId>, Error> {
-        self.names(keys::expiry_until(self.home, now_ms), max)
+        self.scan_user_ids(keys::expiry_until(self.home, now_ms), max)
     }
 
     /// Users with entries in their queues, after this one if given, each with the time at which its queue is looked at next.
@@ -217,11 +217,11 @@ impl<'a> Reader<'a> {
     ) -> Result<Vec<(u64, UserId)>, Error> {
         let mut range = keys::expiry_until(self.home, u64::MAX);
         if let Some((due_ms, user)) = after {
-            range.start = after_key(&Key::Expiry(self.home, *due_ms, user.as_str()));
+            range.start = key_after(&Key::Expiry(self.home, *due_ms, user.as_str()));
         }
         let rows = self.store.scan(Column::State, range);
-        let rows = decoded(rows, max, |parsed, key, _| {
-            let name = name_of(key)?;
+        let rows = decode_rows(rows, max, |parsed, key, _| {
+            let name = user_id_from_key(key)?;
             Ok(match parsed {
                 Key::Expiry(_, due_ms, _) => name.map(|name| (due_ms, name)),
                 _ => None,
@@ -234,12 +234,12 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// As [`Reader::applied`].
-    pub fn trims(&self, after: Option<&UserId>, max: usize) -> Result<Vec<UserId>, Error> {
+    pub fn pending_trims(&self, after: Option<&UserId>, max: usize) -> Result<Vec<UserId>, Error> {
         let mut range = keys::trims(self.home);
         if let Some(user) = after {
-            range.start = after_key(&Key::Trim(self.home, user.as_str()));
+            range.start = key_after(&Key::Trim(self.home, user.as_str()));
         }
-        self.names(range, max)
+        self.scan_user_ids(range, max)
     }
 
     /// Accounts in order, starting after the user `after` if given. Removed accounts are left out.
@@ -259,7 +259,7 @@ impl<'a> Reader<'a> {
             }
             let (key, value) = row?;
             let user: User = value::decode("user", &key, value)?;
-            if let (false, Some(name)) = (user.removed, name_of(&key)?) {
+            if let (false, Some(name)) = (user.removed, user_id_from_key(&key)?) {
                 users.push((name, user));
             }
         }
@@ -299,7 +299,7 @@ impl<'a> Reader<'a> {
     /// As [`Reader::applied`].
     pub fn digest(&self) -> Result<u128, Error> {
         let all = keys::home_range(self.home);
-        let mut rows = Xxh3::new();
+        let mut hasher = Xxh3::new();
         for row in self.store.scan(Column::State, all.clone()) {
             let (key, value) = row?;
             let parsed = Key::decode(Column::State, &key)?;
@@ -307,18 +307,22 @@ impl<'a> Reader<'a> {
             if matches!(parsed, Key::RaftState(_)) {
                 continue;
             }
-            let payload = value::open(parsed.what(), &key, value)?;
+            let payload = value::decode_raw(parsed.kind_name(), &key, value)?;
             for part in [&key[all.start.len()..], &payload[..]] {
-                rows.update(&(part.len() as u64).to_le_bytes());
-                rows.update(part);
+                hasher.update(&(part.len() as u64).to_le_bytes());
+                hasher.update(part);
             }
         }
-        Ok(rows.digest128())
+        Ok(hasher.digest128())
     }
 
-    fn names(&self, range: std::ops::Range<Bytes>, max: usize) -> Result<Vec<UserId>, Error> {
+    fn scan_user_ids(
+        &self,
+        range: std::ops::Range<Bytes>,
+        max: usize,
+    ) -> Result<Vec<UserId>, Error> {
         let rows = self.store.scan(Column::State, range);
-        let rows = decoded(rows, max, |_, key, _| name_of(key));
+        let rows = decode_rows(rows, max, |_, key, _| user_id_from_key(key));
         Ok(rows?.into_iter().flatten().collect())
     }
 }
@@ -336,25 +340,25 @@ fn item_bytes(item: &OutboxItem) -> u64 {
     }
 }
 
-fn decoded<T>(
+fn decode_rows<T>(
     rows: Rows<'_>,
     max: usize,
-    read: impl Fn(Key<'_>, &[u8], Bytes) -> Result<T, Error>,
+    decode: impl Fn(Key<'_>, &[u8], Bytes) -> Result<T, Error>,
 ) -> Result<Vec<T>, Error> {
     let rows = rows.take(max).map(|row| {
         let (key, value) = row?;
-        read(Key::decode(Column::State, &key)?, &key, value)
+        decode(Key::decode(Column::State, &key)?, &key, value)
     });
     rows.collect()
 }
 
 /// The smallest key after this one: no key is a prefix of another of its kind.
-fn after_key(key: &Key<'_>) -> Bytes {
+fn key_after(key: &Key<'_>) -> Bytes {
     [&key.encode()[..], &[0]].concat().into()
 }
 
 /// The user in the key of a user's row, `Trim` row or `Expiry` row.
-fn name_of(key: &[u8]) -> Result<Option<UserId>, Error> {
+fn user_id_from_key(key: &[u8]) -> Result<Option<UserId>, Error> {
     Ok(match Key::decode(Column::State, key)? {
         Key::User(_, user) | Key::Trim(_, user) | Key::Expiry(_, _, user) => {
             UserId::parse(user).ok()

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use roost_base::auth::ClusterSecret;
-use roost_base::types::{Invalid, UserId};
+use roost_base::types::{InvalidId, UserId};
 use roost_proto::accounts::{Group, GroupList, GroupReceipts, Profile};
 use roost_proto::peer::{
     AccountState, DeviceSummary, EphemeralRequest, FindUsers, FoundUsers, ListUsers, LookupState,
@@ -16,7 +16,7 @@ use roost_proto::v1::{Cursor, ephemeral_event};
 
 use super::Reader;
 use crate::shard::groups::group_receipts;
-use crate::shard::{TOPIC_DEFAULT, lookup_hash, lookup_wait_ms, shown_member};
+use crate::shard::{TOPIC_DEFAULT, lookup_hash, lookup_wait_ms, to_group_member};
 use crate::storage;
 
 /// Users in one page of a listing.
@@ -31,7 +31,7 @@ const RELATED_PEERS_MAX: usize = 100;
 pub enum Error {
     /// The question names something that cannot exist.
     #[error(transparent)]
-    Invalid(#[from] Invalid),
+    Invalid(#[from] InvalidId),
     /// The rows cannot be read.
     #[error(transparent)]
     Store(#[from] storage::Error),
@@ -70,12 +70,12 @@ pub fn lookups(
     if request.only_if_spent && state.wait_ms == 0 {
         return Ok(state);
     }
-    let paid: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
+    let charged: BTreeSet<u64> = reader.lookups(user)?.into_iter().collect();
     let is_small = request.peers.len() <= RELATED_PEERS_MAX;
     for peer in request.peers {
         let is_known = peer == *user
-            || paid.contains(&lookup_hash(secret, user, &peer))
-            || is_small && reader.has_heard_from(secret, user, &peer)?;
+            || charged.contains(&lookup_hash(secret, user, &peer))
+            || is_small && reader.is_known_peer(secret, user, &peer)?;
         if !is_known {
             state.unknown.push(peer);
         }
@@ -129,11 +129,11 @@ pub fn media(reader: &Reader<'_>, request: &ReadMedia) -> Result<Option<Media>, 
 /// What a user shows to another one; empty if there is no such user, so that nobody learns who has an account.
 pub fn profile(reader: &Reader<'_>, request: &ReadProfile) -> Result<Profile, Error> {
     let (user, by) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
-    Ok(shown_profile(reader, &user, &by)?)
+    Ok(visible_profile(reader, &user, &by)?)
 }
 
 /// Those of these users that have an account, and do not hide it from `by`.
-pub fn found_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers, Error> {
+pub fn find_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers, Error> {
     let mut users = Vec::new();
     for user in request.users {
         if is_listed(reader, &user, &request.by)? {
@@ -147,14 +147,14 @@ pub fn found_users(reader: &Reader<'_>, request: FindUsers) -> Result<FoundUsers
 pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Published, Error> {
     let (user, by) = (UserId::parse(&request.user)?, UserId::parse(&request.by)?);
     let mut published = Published::default();
-    let Some(known) = reader.contact(user.as_str(), by.as_str())? else {
+    let Some(contact) = reader.contact(user.as_str(), by.as_str())? else {
         return Ok(published);
     };
     if request.with_profile {
-        published.profile = Some(summary(shown_profile(reader, &user, &by)?));
+        published.profile = Some(summarize_profile(visible_profile(reader, &user, &by)?));
     }
-    let lists = request.topics.is_empty();
-    let names = if lists {
+    let is_listing = request.topics.is_empty();
+    let names = if is_listing {
         reader.topics(user.as_str())?
     } else {
         request.topics.clone()
@@ -166,21 +166,21 @@ pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Publish
         let options = row.options.unwrap_or(TOPIC_DEFAULT);
         let may_read = match options.access() {
             Access::Public => true,
-            Access::Contacts => user == by || known.is_subscriber,
+            Access::Contacts => user == by || contact.is_subscriber,
             Access::Owner | Access::Unspecified => user == by,
         };
         if !may_read {
             continue;
         }
-        let mut items = if lists {
+        let mut items = if is_listing {
             Vec::new()
         } else {
             reader.items(user.as_str(), &name)?
         };
         items.retain(|(id, _)| request.items.is_empty() || request.items.contains(id));
         if request.items_max > 0 {
-            let surplus = items.len().saturating_sub(request.items_max as usize);
-            items.drain(..surplus);
+            let excess = items.len().saturating_sub(request.items_max as usize);
+            items.drain(..excess);
         }
         let items = items.into_iter().map(|(id, item)| PublishedItem {
             id,
@@ -199,7 +199,10 @@ pub fn published(reader: &Reader<'_>, request: &ReadPublished) -> Result<Publish
 pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
     let (group, by) = (UserId::parse(&request.group)?, &request.by);
     let (row, members) = reader.group(group.as_str())?;
-    let members: Vec<_> = members.iter().map(|(_, row)| shown_member(row)).collect();
+    let members: Vec<_> = members
+        .iter()
+        .map(|(_, row)| to_group_member(row))
+        .collect();
     if !by.is_empty() && !members.iter().any(|member| member.user == *by) {
         return Ok(Group::default());
     }
@@ -209,37 +212,41 @@ pub fn group(reader: &Reader<'_>, request: &ReadGroup) -> Result<Group, Error> {
         name: row.name,
         only_admins_post: row.only_admins_post,
         members,
-        avatar_id: summary(reader.profile(group.as_str())?).avatar_id,
+        avatar_id: summarize_profile(reader.profile(group.as_str())?).avatar_id,
         newest_seq: user.map_or(0, |user| user.next_seq - 1),
     })
 }
 
 /// Which members have a message of a group; empty for all but its sender.
-pub fn ticks(reader: &Reader<'_>, request: &ReadGroupReceipts) -> Result<GroupReceipts, Error> {
+pub fn message_receipts(
+    reader: &Reader<'_>,
+    request: &ReadGroupReceipts,
+) -> Result<GroupReceipts, Error> {
     let (group, by) = (UserId::parse(&request.group)?, UserId::parse(&request.by)?);
-    let ticks = reader.group_ticks(group.as_str(), request.seq)?;
+    let receipts = reader.group_receipts(group.as_str(), request.seq)?;
     let (_, members) = reader.group(group.as_str())?;
-    let Some(ticks) = ticks else {
+    let Some(receipts) = receipts else {
         return Ok(GroupReceipts::default());
     };
-    let is_sender =
-        |(number, member): &(u64, MemberRow)| *number == ticks.sender && member.user == by.as_str();
+    let is_sender = |(number, member): &(u64, MemberRow)| {
+        *number == receipts.sender && member.user == by.as_str()
+    };
     if !members.iter().any(is_sender) {
         return Ok(GroupReceipts::default());
     }
-    let named = |set: &[u8]| {
+    let member_names = |set: &[u8]| {
         // A new member may have taken the place of a former one.
         let members = members.iter().filter(|(number, member)| {
-            member.since < request.seq && group_receipts::is_in(set, *number)
+            member.since < request.seq && group_receipts::contains(set, *number)
         });
         members.map(|(_, member)| member.user.clone()).collect()
     };
     Ok(GroupReceipts {
-        recipients: group_receipts::count(&ticks.recipients),
-        delivered: group_receipts::count(&ticks.delivered),
-        read: group_receipts::count(&ticks.read),
-        delivered_to: named(&ticks.delivered),
-        read_by: named(&ticks.read),
+        recipients: group_receipts::count(&receipts.recipients),
+        delivered: group_receipts::count(&receipts.delivered),
+        read: group_receipts::count(&receipts.read),
+        delivered_to: member_names(&receipts.delivered),
+        read_by: member_names(&receipts.read),
     })
 }
 
@@ -262,7 +269,7 @@ fn is_listed(reader: &Reader<'_>, user: &str, by: &str) -> Result<bool, storage:
     Ok(exists && !reader.profile(user)?.is_unlisted && reader.contact(user, by)?.is_some())
 }
 
-fn shown_profile(
+fn visible_profile(
     reader: &Reader<'_>,
     user: &UserId,
     by: &UserId,
@@ -283,30 +290,30 @@ fn shown_profile(
             Profile::default()
         });
     }
-    let Some(known) = reader.contact(user.as_str(), by.as_str())? else {
+    let Some(contact) = reader.contact(user.as_str(), by.as_str())? else {
         return Ok(Profile::default());
     };
-    let shown = if known.is_listed || !profile.contacts_only {
+    let visible = if contact.is_listed || !profile.contacts_only {
         profile
     } else {
         Profile::default()
     };
     Ok(Profile {
-        last_seen_ms: if known.is_subscriber {
+        last_seen_ms: if contact.is_subscriber {
             reader.account(user.as_str())?.last_seen_ms
         } else {
             0
         },
-        ..shown
+        ..visible
     })
 }
 
-fn summary(profile: Profile) -> ProfileSummary {
+fn summarize_profile(profile: Profile) -> ProfileSummary {
     ProfileSummary {
         avatar_id: if profile.avatar.is_empty() {
             String::new()
         } else {
-            picture_id(&profile.avatar)
+            avatar_id(&profile.avatar)
         },
         avatar_bytes: u32::try_from(profile.avatar.len()).unwrap_or(u32::MAX),
         name: profile.name,
@@ -316,41 +323,41 @@ fn summary(profile: Profile) -> ProfileSummary {
 }
 
 /// The id by which clients know a picture (XEP-0084, section 4.1).
-fn picture_id(picture: &[u8]) -> String {
-    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, picture);
+fn avatar_id(avatar: &[u8]) -> String {
+    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, avatar);
     let bytes = hash.as_ref().iter();
     bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// What reaches the recipient of a signal. Nothing comes from blocked users, presences and news only from people whom the recipient
 /// wants to see. A query would tell whether the recipient is online, so it comes only from people who may see that.
-pub fn allowed(
+pub fn filter_ephemeral(
     reader: &Reader<'_>,
     to: &UserId,
     from: &UserId,
     mut request: EphemeralRequest,
 ) -> Result<Option<EphemeralRequest>, storage::Error> {
-    let Some(known) = reader.contact(to.as_str(), from.as_str())? else {
+    let Some(contact) = reader.contact(to.as_str(), from.as_str())? else {
         return Ok(None);
     };
     let is_own = to == from;
-    request.wants_presence &= is_own || known.is_subscriber;
-    if let Some(signal) = &mut request.event {
-        signal.event = signal.event.take().filter(|said| match said {
+    request.wants_presence &= is_own || contact.is_subscriber;
+    if let Some(ephemeral) = &mut request.event {
+        ephemeral.event = ephemeral.event.take().filter(|event| match event {
             ephemeral_event::Event::Typing(_) => true,
             ephemeral_event::Event::Presence(_) | ephemeral_event::Event::Pubsub(_) => {
-                is_own || known.is_subscribed
+                is_own || contact.is_subscribed
             }
-            ephemeral_event::Event::Iq(query) => {
-                is_own || known.is_subscriber || query.is_response && known.is_subscribed
+            ephemeral_event::Event::Iq(iq) => {
+                is_own || contact.is_subscriber || iq.is_response && contact.is_subscribed
             }
         });
     }
-    let says = request
+    let has_event = request
         .event
         .as_ref()
-        .is_some_and(|said| said.event.is_some());
-    Ok((says || request.wants_presence).then_some(request))
+        .is_some_and(|event| event.event.is_some());
+    Ok((has_event || request.wants_presence).then_some(request))
 }
 
 #[cfg(test)]
@@ -369,12 +376,12 @@ mod tests {
     use crate::testing::add;
     use crate::testing::harness::Shard;
 
-    fn signal(signal: ephemeral_event::Event) -> EphemeralRequest {
+    fn ephemeral_request(event: ephemeral_event::Event) -> EphemeralRequest {
         EphemeralRequest {
             event: Some(EphemeralEvent {
                 to: "bob".to_owned(),
                 from: "ann".to_owned(),
-                event: Some(signal),
+                event: Some(event),
                 ..EphemeralEvent::default()
             }),
             wants_presence: true,
@@ -382,56 +389,63 @@ mod tests {
     }
 
     /// Whether Bob gets a signal of Ann, and whether it asks him.
-    fn passes(shard: &Shard, request: EphemeralRequest) -> (bool, bool) {
+    fn run_filter(shard: &Shard, request: EphemeralRequest) -> (bool, bool) {
         let (ann, bob) = (UserId::parse("ann").unwrap(), UserId::parse("bob").unwrap());
-        let allowed = allowed(&shard.read(), &bob, &ann, request).unwrap();
+        let allowed = filter_ephemeral(&shard.reader(), &bob, &ann, request).unwrap();
         let allowed = allowed.unwrap_or_default();
-        let says = allowed.event.and_then(|signal| signal.event).is_some();
-        (says, allowed.wants_presence)
+        let has_event = allowed
+            .event
+            .and_then(|ephemeral| ephemeral.event)
+            .is_some();
+        (has_event, allowed.wants_presence)
     }
 
     /// Goal: nobody learns that Bob is online, or bothers him, against his will.
     #[test]
-    fn a_signal_needs_the_recipients_consent() {
+    fn ephemeral_events_require_recipient_consent() {
         let mut shard = Shard::empty();
         shard.apply(vec![add("bob")]);
-        let typing = || signal(ephemeral_event::Event::Typing(true));
-        let presence = || signal(ephemeral_event::Event::Presence(Presence::default()));
-        assert_eq!(passes(&shard, typing()), (true, false));
-        assert_eq!(passes(&shard, presence()), (false, false));
+        let typing = || ephemeral_request(ephemeral_event::Event::Typing(true));
+        let presence = || ephemeral_request(ephemeral_event::Event::Presence(Presence::default()));
+        assert_eq!(run_filter(&shard, typing()), (true, false));
+        assert_eq!(run_filter(&shard, presence()), (false, false));
 
-        let says = |step: Subscription| {
+        let subscribe = |action: Subscription| {
             Command::Subscribe(Subscribe {
                 user: "bob".to_owned(),
                 by_device: 1,
                 peer: "ann".to_owned(),
-                action: step.into(),
+                action: action.into(),
             })
         };
-        shard.apply(vec![says(Subscription::Subscribe)]);
-        assert_eq!(passes(&shard, presence()), (false, false), "not answered");
-        let heard = |step: Subscription| {
+        shard.apply(vec![subscribe(Subscription::Subscribe)]);
+        assert_eq!(
+            run_filter(&shard, presence()),
+            (false, false),
+            "not answered"
+        );
+        let inbound_change = |action: Subscription| {
             let item = OutboxItem {
                 to: "bob".to_owned(),
                 content: Some(Content::Subscription(SubscriptionChange {
                     from: "ann".to_owned(),
-                    action: step.into(),
+                    action: action.into(),
                 })),
             };
             InboundItem {
-                number: i32::from(step) as u64,
+                number: i32::from(action) as u64,
                 item: Some(item),
             }
         };
         let inbound = Command::Inbound(Inbound {
             items: vec![
-                heard(Subscription::Subscribe),
-                heard(Subscription::Subscribed),
+                inbound_change(Subscription::Subscribe),
+                inbound_change(Subscription::Subscribed),
             ],
             ..Inbound::default()
         });
-        shard.apply(vec![inbound, says(Subscription::Subscribed)]);
-        assert_eq!(passes(&shard, presence()), (true, true));
+        shard.apply(vec![inbound, subscribe(Subscription::Subscribed)]);
+        assert_eq!(run_filter(&shard, presence()), (true, true));
 
         let block = SetBlocked {
             user: "bob".to_owned(),
@@ -440,12 +454,12 @@ mod tests {
             blocked: true,
         };
         shard.apply(vec![Command::SetBlocked(block)]);
-        assert_eq!(passes(&shard, typing()), (false, false));
+        assert_eq!(run_filter(&shard, typing()), (false, false));
     }
 
     /// Goal: everybody reads only what he may.
     #[test]
-    fn a_topic_is_for_those_whom_it_names() {
+    fn topic_reads_enforce_access_setting() {
         let mut shard = Shard::empty();
         shard.apply(vec![add("bob")]);
         for (topic, access) in [
@@ -470,13 +484,13 @@ mod tests {
             shard.apply(vec![publish("b"), publish("a")]);
         }
         let [ann, bob] = ["ann", "bob"].map(|user| UserId::parse(user).unwrap());
-        let read = |by: &UserId, wanted: &ReadPublished| {
-            let wanted = ReadPublished {
+        let read = |by: &UserId, request: &ReadPublished| {
+            let request = ReadPublished {
                 user: bob.to_string(),
                 by: by.to_string(),
-                ..wanted.clone()
+                ..request.clone()
             };
-            published(&shard.read(), &wanted).unwrap().topics
+            published(&shard.reader(), &request).unwrap().topics
         };
         let names = |by| {
             let topics = read(by, &ReadPublished::default());
@@ -500,23 +514,23 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_may_be_for_contacts_only() {
+    fn contacts_only_profile_is_hidden_from_strangers() {
         let mut shard = Shard::empty();
         shard.apply(vec![add("bob")]);
         let [ann, bob] = ["ann", "bob"].map(|user| UserId::parse(user).unwrap());
-        for (for_contacts, seen) in [(false, "Bob"), (true, "")] {
+        for (contacts_only, expected) in [(false, "Bob"), (true, "")] {
             let set = SetProfile {
                 user: "bob".to_owned(),
                 by_device: 1,
                 profile: Some(Profile {
                     name: "Bob".to_owned(),
-                    contacts_only: for_contacts,
+                    contacts_only,
                     ..Profile::default()
                 }),
             };
             shard.apply(vec![Command::SetProfile(set)]);
-            let name = |by| shown_profile(&shard.read(), &bob, by).unwrap().name;
-            assert_eq!((&*name(&ann), &*name(&bob)), (seen, "Bob"));
+            let name = |by| visible_profile(&shard.reader(), &bob, by).unwrap().name;
+            assert_eq!((&*name(&ann), &*name(&bob)), (expected, "Bob"));
         }
     }
 }

@@ -47,7 +47,7 @@ impl Reader<'_> {
         entries_max: usize,
         bytes_max: u64,
     ) -> Result<Slice, Error> {
-        let mut slice = self.slice(name, from_seq, entries_max, bytes_max)?;
+        let mut slice = self.read_slice(name, from_seq, entries_max, bytes_max)?;
         // The user's row is read again after the entries, so that it knows of all that were deleted in between.
         if !slice.skipped.is_empty() {
             slice.missed_seq = self.user(name)?.map_or(u64::MAX, |user| {
@@ -58,7 +58,7 @@ impl Reader<'_> {
         Ok(slice)
     }
 
-    fn slice(
+    fn read_slice(
         &self,
         name: &str,
         from_seq: u64,
@@ -131,9 +131,13 @@ impl Reader<'_> {
         // The user's row is read again after the receipts. So a receipt that is deleted in between counts as missed,
         // not as never written.
         let user = self.user(name)?.unwrap_or_default();
-        let settled = user.devices.iter().map(|device| device.receipt_revision);
-        let gone = user.dropped_revision.max(settled.min().unwrap_or(0));
-        let mut missed_up_to = if after_revision < gone { gone } else { 0 };
+        let acked = user.devices.iter().map(|device| device.receipt_revision);
+        let deleted_up_to = user.dropped_revision.max(acked.min().unwrap_or(0));
+        let mut missed_up_to = if after_revision < deleted_up_to {
+            deleted_up_to
+        } else {
+            0
+        };
         receipts.retain(|receipt| receipt.revision > missed_up_to);
         // A recovery has lost receipts between those before and those after `lost_revision`. The ones before it come alone.
         if after_revision.max(missed_up_to) < user.lost_revision {
@@ -159,7 +163,7 @@ impl Reader<'_> {
         for user in self.due_expiries(u64::MAX, OLDEST_QUEUES_MAX)? {
             for (_, entry) in self.entries(user.as_str(), 1, 1, u64::MAX)?.entries {
                 let accepted_ms = entry.accepted_ms;
-                oldest = Some(oldest.map_or(accepted_ms, |known| known.min(accepted_ms)));
+                oldest = Some(oldest.map_or(accepted_ms, |oldest_ms| oldest_ms.min(accepted_ms)));
             }
         }
         Ok(oldest)
@@ -169,13 +173,13 @@ impl Reader<'_> {
 impl Slice {
     /// Removes the copies of messages that this device itself has sent, and adds their seqs to `own`, which holds lower ones. Skipped
     /// ranges beyond all that were missed are such copies, too: they were deleted when the other devices had them.
-    pub fn take_own(&mut self, device: DeviceId, own: &mut Vec<Range>) {
+    pub fn remove_own_copies(&mut self, device: DeviceId, own: &mut Vec<Range>) {
         self.entries.retain(|(seq, entry)| {
             let envelope = entry.envelope.as_ref();
             let is_own =
                 envelope.is_some_and(|sent| !sent.to.is_empty() && sent.device == device.0);
             if is_own {
-                delivery_receipts::extend(own, *seq);
+                delivery_receipts::push_seq(own, *seq);
             }
             !is_own
         });
@@ -183,9 +187,9 @@ impl Slice {
         own.extend(self.skipped.extract_if(.., is_own));
         own.sort_unstable_by_key(|range| range.first);
         own.dedup_by(|next, range| {
-            let touches = range.last + 1 == next.first;
-            range.last = if touches { next.last } else { range.last };
-            touches
+            let is_adjacent = range.last + 1 == next.first;
+            range.last = if is_adjacent { next.last } else { range.last };
+            is_adjacent
         });
     }
 

@@ -24,10 +24,10 @@ use roost_proto::storage::{
 use roost_proto::v1::Contact;
 
 use super::seq_gaps::Leap;
-use crate::shard::engine::apply_context::Step;
+use crate::shard::engine::apply_context::ApplyContext;
 use crate::shard::engine::txn::Txn;
 use crate::shard::engine::{outbox, timers};
-use crate::shard::groups::members::Roster;
+use crate::shard::groups::members::GroupState;
 use crate::shard::groups::{management, memberships};
 use crate::storage::keys::{self, Key};
 use crate::storage::{Column, Error, value};
@@ -43,14 +43,14 @@ const PAUSE_MS: u64 = 1_000;
 
 /// Schedules the comparison with all shards, in a state that is not served yet. The caller stores
 /// `sums`.
-pub(crate) fn start_after_leap(txn: &mut Txn<'_>, sums: &mut Applied, leap: Leap) {
+pub(crate) fn start_after_leap(txn: &mut Txn<'_>, applied: &mut Applied, leap: Leap) {
     let key = |id: JobId, txn: &Txn<'_>| Key::Job(txn.home(), id.due_ms, id.number);
-    if let Some(unfinished) = sums.reconciliation {
+    if let Some(unfinished) = applied.reconciliation {
         txn.delete_row(&key(unfinished, txn));
     }
     let id = JobId {
-        due_ms: sums.time_ms,
-        number: sums.next_job,
+        due_ms: applied.time_ms,
+        number: applied.next_job,
     };
     let scan = Reconciliation {
         must_notify: leap.is_recovery,
@@ -61,81 +61,91 @@ pub(crate) fn start_after_leap(txn: &mut Txn<'_>, sums: &mut Applied, leap: Leap
         job: Some(job::Job::Reconcile(scan)),
     };
     txn.put_row(&key(id, txn), &job);
-    sums.next_job += 1;
-    sums.reconciliation = Some(id);
+    applied.next_job += 1;
+    applied.reconciliation = Some(id);
 }
 
 /// Schedules the comparison with a recovered shard. A running scan starts again and includes it.
 /// Returns false if there is no such shard.
-pub(crate) fn start_with(step: &mut Step<'_, '_>, recovered: u32) -> Result<bool, Error> {
-    if recovered >= step.shards {
+pub(crate) fn start_for_shard(
+    ctx: &mut ApplyContext<'_, '_>,
+    recovered: u32,
+) -> Result<bool, Error> {
+    if recovered >= ctx.shards {
         return Ok(false);
     }
     let mut scan = Reconciliation {
         shards: vec![recovered],
         ..Reconciliation::default()
     };
-    if let Some(id) = step.sums.reconciliation {
-        if let Some(job::Job::Reconcile(running)) = timers::get(step, id)?.and_then(|it| it.job) {
+    if let Some(id) = ctx.applied.reconciliation {
+        if let Some(job::Job::Reconcile(running)) = timers::get(ctx, id)?.and_then(|it| it.job) {
             let is_included = includes(&running, ShardId(recovered));
             scan = running;
             scan.after.clear();
             scan.shards.extend((!is_included).then_some(recovered));
         }
-        timers::remove(step, id);
+        timers::remove(ctx, id);
     }
-    schedule(step, step.now(), scan);
+    schedule(ctx, ctx.now(), scan);
     Ok(true)
 }
 
 /// Scans the next users. This is the work of the job `id`, which is deleted already.
-pub(crate) fn run(step: &mut Step<'_, '_>, id: JobId, scan: &Reconciliation) -> Result<(), Error> {
-    step.sums.reconciliation = None;
+pub(crate) fn run(
+    ctx: &mut ApplyContext<'_, '_>,
+    id: JobId,
+    scan: &Reconciliation,
+) -> Result<(), Error> {
+    ctx.applied.reconciliation = None;
     let mut scan = scan.clone();
     if std::mem::take(&mut scan.must_notify) {
-        notify_other_shards(step)?;
+        notify_other_shards(ctx)?;
     }
-    step.txn.flush();
+    ctx.txn.flush();
     let mut rows = 0;
     while rows < STEP_ROWS {
-        let Some((name, user)) = next_user(step, &scan.after)? else {
+        let Some((name, user)) = next_user(ctx, &scan.after)? else {
             return Ok(());
         };
         let sent = if user.is_group {
-            check_group(step, &scan, &name, user)?
+            check_group(ctx, &scan, &name, user)?
         } else {
-            check_account(step, &scan, &name, &user)?
+            check_account(ctx, &scan, &name, &user)?
         };
-        let Some(read) = sent else {
-            schedule(step, step.now().saturating_add(PAUSE_MS), scan);
+        let Some(rows_read) = sent else {
+            schedule(ctx, ctx.now().saturating_add(PAUSE_MS), scan);
             return Ok(());
         };
-        rows += 1 + read;
+        rows += 1 + rows_read;
         scan.after = name;
     }
-    schedule(step, id.due_ms, scan);
+    schedule(ctx, id.due_ms, scan);
     Ok(())
 }
 
-fn schedule(step: &mut Step<'_, '_>, due_ms: u64, scan: Reconciliation) {
-    step.sums.reconciliation = Some(timers::add(step, due_ms, job::Job::Reconcile(scan)));
+fn schedule(ctx: &mut ApplyContext<'_, '_>, due_ms: u64, scan: Reconciliation) {
+    ctx.applied.reconciliation = Some(timers::add(ctx, due_ms, job::Job::Reconcile(scan)));
 }
 
-fn notify_other_shards(step: &mut Step<'_, '_>) -> Result<(), Error> {
-    let own = step.shard;
-    for shard in (0..step.shards).map(ShardId).filter(|shard| *shard != own) {
+fn notify_other_shards(ctx: &mut ApplyContext<'_, '_>) -> Result<(), Error> {
+    let own_shard = ctx.shard;
+    for shard in (0..ctx.shards)
+        .map(ShardId)
+        .filter(|shard| *shard != own_shard)
+    {
         let item = OutboxItem {
             to: String::new(),
-            content: Some(Content::Recovered(own.0)),
+            content: Some(Content::Recovered(own_shard.0)),
         };
-        outbox::push(step, shard, item)?;
+        outbox::enqueue_item(ctx, shard, item)?;
     }
     Ok(())
 }
 
-fn next_user(step: &Step<'_, '_>, after: &str) -> Result<Option<(String, User)>, Error> {
+fn next_user(ctx: &ApplyContext<'_, '_>, after: &str) -> Result<Option<(String, User)>, Error> {
     let after = Some(after).filter(|after| !after.is_empty());
-    for row in step.txn.scan(keys::users(step.home(), after)) {
+    for row in ctx.txn.scan(keys::users(ctx.home(), after)) {
         let (key, bytes) = row?;
         if let Key::User(_, name) = Key::decode(Column::State, &key)? {
             return Ok(Some((name.to_owned(), value::decode("user", &key, bytes)?)));
@@ -147,24 +157,24 @@ fn next_user(step: &Step<'_, '_>, after: &str) -> Result<Option<(String, User)>,
 /// Sends a group's half of its memberships. Returns the number of rows read, or `None` if nothing
 /// was sent because of a backlog.
 fn check_group(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     scan: &Reconciliation,
     name: &str,
     user: User,
 ) -> Result<Option<usize>, Error> {
-    let group = Roster::load(step, name, user)?;
+    let group = GroupState::load(ctx, name, user)?;
     let mut members = group.recipients(|_| true);
-    members.retain(|member| includes(scan, step.shard_of(&member.user)));
-    if has_backlog(step, members.iter().map(|member| &member.user))? {
+    members.retain(|member| includes(scan, ctx.shard_of(&member.user)));
+    if has_backlog(ctx, members.iter().map(|member| &member.user))? {
         return Ok(None);
     }
-    management::check_members(step, &group, &members)?;
+    management::check_members(ctx, &group, &members)?;
     Ok(Some(group.members.len()))
 }
 
 /// As [`check_group`], for an account's half of its memberships and subscriptions.
 fn check_account(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     scan: &Reconciliation,
     name: &str,
     user: &User,
@@ -172,14 +182,14 @@ fn check_account(
     if user.removed {
         return Ok(Some(0));
     }
-    let (mut groups, mut contacts) = (memberships::all(step, name)?, contacts(step, name)?);
-    let read = groups.len() + contacts.len();
-    groups.retain(|(group, _)| includes(scan, step.shard_of(group)));
+    let (mut groups, mut contacts) = (memberships::load_all(ctx, name)?, load_contacts(ctx, name)?);
+    let rows_read = groups.len() + contacts.len();
+    groups.retain(|(group, _)| includes(scan, ctx.shard_of(group)));
     contacts
         .retain(|it| it.is_subscribed || it.is_subscriber || it.is_pending_out || it.is_pending_in);
-    contacts.retain(|it| includes(scan, step.shard_of(&it.user)));
+    contacts.retain(|it| includes(scan, ctx.shard_of(&it.user)));
     let peers = groups.iter().map(|(group, _)| group);
-    if has_backlog(step, peers.chain(contacts.iter().map(|it| &it.user)))? {
+    if has_backlog(ctx, peers.chain(contacts.iter().map(|it| &it.user)))? {
         return Ok(None);
     }
     let claims = groups.into_iter().map(|(group, row)| {
@@ -190,20 +200,20 @@ fn check_account(
         };
         (group, Content::GroupResponse(claim))
     });
-    let has_room = outbox::owe(step, claims.collect())?;
-    debug_assert!(has_room, "answers to groups always have room");
+    let is_enqueued = outbox::enqueue_receipts(ctx, claims.collect())?;
+    debug_assert!(is_enqueued, "answers to groups always have room");
     for mut contact in contacts {
         let to = std::mem::replace(&mut contact.user, name.to_owned());
-        let (shard, content) = (step.shard_of(&to), Some(Content::ContactCheck(contact)));
-        outbox::push(step, shard, OutboxItem { to, content })?;
+        let (shard, content) = (ctx.shard_of(&to), Some(Content::ContactCheck(contact)));
+        outbox::enqueue_item(ctx, shard, OutboxItem { to, content })?;
     }
-    Ok(Some(read))
+    Ok(Some(rows_read))
 }
 
 /// Returns a user's contacts without the names and groups that the user has given them.
-fn contacts(step: &Step<'_, '_>, name: &str) -> Result<Vec<Contact>, Error> {
+fn load_contacts(ctx: &ApplyContext<'_, '_>, name: &str) -> Result<Vec<Contact>, Error> {
     let mut contacts = Vec::new();
-    for row in step.txn.scan(keys::contacts_of(step.home(), name)) {
+    for row in ctx.txn.scan(keys::contacts_of(ctx.home(), name)) {
         let (key, bytes) = row?;
         if let Key::Contact(_, _, peer) = Key::decode(Column::State, &key)? {
             contacts.push(Contact {
@@ -222,11 +232,11 @@ fn includes(scan: &Reconciliation, shard: ShardId) -> bool {
 }
 
 fn has_backlog<'a>(
-    step: &mut Step<'_, '_>,
+    ctx: &mut ApplyContext<'_, '_>,
     users: impl Iterator<Item = &'a String>,
 ) -> Result<bool, Error> {
     for user in users {
-        if outbox::backlog(step, step.shard_of(user))? >= BACKLOG_ROWS_MAX {
+        if outbox::backlog(ctx, ctx.shard_of(user))? >= BACKLOG_ROWS_MAX {
             return Ok(true);
         }
     }

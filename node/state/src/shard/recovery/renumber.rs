@@ -43,7 +43,7 @@ use crate::storage::{Column, Error, value};
 const STEP_USERS_MAX: usize = 4096;
 
 /// Renumbers the next users after `after`, and at the start all that belongs to no user. Returns the last user; `None` at the end.
-pub(crate) fn step(
+pub(crate) fn renumber_batch(
     txn: &mut Txn<'_>,
     shards: u32,
     leap: Leap,
@@ -51,7 +51,7 @@ pub(crate) fn step(
 ) -> Result<Option<String>, Error> {
     let home = txn.home();
     if after.is_none() {
-        shared(txn, shards, leap)?;
+        renumber_shard(txn, shards, leap)?;
     }
     let rows = txn.scan(keys::users(home, after)).take(STEP_USERS_MAX);
     let rows: Vec<_> = rows.collect::<Result<_, _>>()?;
@@ -62,7 +62,7 @@ pub(crate) fn step(
             continue;
         };
         let mut user: User = value::decode("user", &key, row)?;
-        seq_gaps::skip(&mut user, leap);
+        seq_gaps::apply_leap(&mut user, leap);
         txn.put_user(name, user);
         let group = Key::Group(home, name);
         if let Some(mut row) = txn.row::<GroupRow>(&group)? {
@@ -75,21 +75,23 @@ pub(crate) fn step(
 }
 
 /// The numbers of the shard itself.
-fn shared(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Error> {
-    let (home, ahead) = (txn.home(), leap.distance);
+fn renumber_shard(txn: &mut Txn<'_>, shards: u32, leap: Leap) -> Result<(), Error> {
+    let (home, distance) = (txn.home(), leap.distance);
     let key = Key::Applied(home);
-    let mut sums: Applied = txn.hot(&key)?.unwrap_or_default();
-    sums.skipped_numbers += ahead;
-    sums.skipped_devices = sums.skipped_devices.saturating_add(leap.devices());
-    sums.next_job += ahead;
-    sums.resumed_ms = sums.time_ms;
-    reconcile::start_after_leap(txn, &mut sums, leap);
-    txn.put_hot(&key, sums);
+    let mut applied: Applied = txn.hot(&key)?.unwrap_or_default();
+    applied.skipped_numbers += distance;
+    applied.skipped_devices = applied
+        .skipped_devices
+        .saturating_add(leap.device_distance());
+    applied.next_job += distance;
+    applied.resumed_ms = applied.time_ms;
+    reconcile::start_after_leap(txn, &mut applied, leap);
+    txn.put_hot(&key, applied);
     let outboxes = (0..shards).map(ShardId);
-    for outbox in outboxes.flat_map(|shard| [shard, shard.copies()]) {
+    for outbox in outboxes.flat_map(|shard| [shard, shard.copy_outbox()]) {
         let key = Key::OutboxHead(home, outbox);
         let mut head: OutboxHead = txn.hot(&key)?.unwrap_or_default();
-        head.next_number = head.next_number.max(1) + ahead;
+        head.next_number = head.next_number.max(1) + distance;
         if head.rows == 0 {
             head.trimmed_number = head.next_number - 1;
         }

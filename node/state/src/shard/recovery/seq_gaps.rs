@@ -9,7 +9,7 @@ use roost_proto::v1::{Cursor, Range};
 
 /// Minimum distance of a [`Leap`]. No shard assigns this many numbers between its last surviving
 /// state and its loss.
-pub const AHEAD: u64 = 1 << 32;
+pub const LEAP_DISTANCE_MIN: u64 = 1 << 32;
 
 /// The place of a message that was dropped because the recipient has blocked the sender. It is
 /// beyond every real seq, so no receipt covers it, also after the sender is unblocked. JavaScript
@@ -24,7 +24,7 @@ pub const SKIPPED_MAX: u64 = 1 << 51;
 const RESTORE_DISTANCE_MIN: u64 = 1 << 36;
 
 /// Size of the interval from which a restore picks its distance.
-const RESTORE_DISTANCES: u64 = 1 << 42;
+const RESTORE_DISTANCE_SPAN: u64 = 1 << 42;
 
 /// Number of seqs at each end of a skipped range that belong to this queue's history. The first
 /// ones continue the entries before the range; a device that was further ahead receives those
@@ -48,9 +48,9 @@ impl Leap {
     /// Returns the leap for a shard of which the cluster has recorded `earlier` recoveries. Each
     /// leap is longer than the last, because the surviving replica may predate the last one.
     #[must_use]
-    pub fn recovery(earlier: usize) -> Self {
+    pub fn recovery(prior_recoveries: usize) -> Self {
         Self {
-            distance: (earlier as u64 + 1) * AHEAD,
+            distance: (prior_recoveries as u64 + 1) * LEAP_DISTANCE_MIN,
             is_recovery: true,
         }
     }
@@ -62,19 +62,19 @@ impl Leap {
     #[must_use]
     pub fn restore(id: u64) -> Self {
         Self {
-            distance: RESTORE_DISTANCE_MIN + id % RESTORE_DISTANCES,
+            distance: RESTORE_DISTANCE_MIN + id % RESTORE_DISTANCE_SPAN,
             is_recovery: false,
         }
     }
 
     /// Returns the count of skipped device numbers, which have only 32 bits.
-    pub(crate) fn devices(self) -> u32 {
+    pub(crate) fn device_distance(self) -> u32 {
         u32::try_from((1 << 16) + (self.distance >> 20)).unwrap_or(u32::MAX)
     }
 }
 
 /// Advances the numbers of a user or a group.
-pub(crate) fn skip(user: &mut User, leap: Leap) {
+pub(crate) fn apply_leap(user: &mut User, leap: Leap) {
     let (first, last) = (user.next_seq, user.next_seq + leap.distance - 1);
     let marks = [
         &mut user.done_seq,
@@ -90,12 +90,12 @@ pub(crate) fn skip(user: &mut User, leap: Leap) {
     if user.lost.len() > RANGES_MAX {
         let mut pairs = user.lost.windows(2);
         match pairs.position(|pair| pair[0].last + 1 == pair[1].first) {
-            Some(at) => user.lost[at].last = user.lost.remove(at + 1).last,
+            Some(index) => user.lost[index].last = user.lost.remove(index + 1).last,
             None => drop(user.lost.remove(0)),
         }
     }
     user.next_seq = last + 1;
-    user.next_device = user.next_device.saturating_add(leap.devices());
+    user.next_device = user.next_device.saturating_add(leap.device_distance());
     // Of two gaps among the receipts only the later one is kept. Up to the earlier one, all receipts count as missing.
     user.dropped_revision = user.dropped_revision.max(user.lost_revision);
     user.next_revision += leap.distance;
@@ -111,18 +111,19 @@ pub(crate) fn skip(user: &mut User, leap: Leap) {
 pub fn is_foreign(lost: &[Range], newest_seq: u64, seq: u64) -> bool {
     let is_inside =
         |range: &Range| (range.first + MARGIN_SEQS..range.last - MARGIN_SEQS).contains(&seq);
-    seq >= newest_seq + AHEAD / 2 || lost.iter().any(is_inside)
+    seq >= newest_seq + LEAP_DISTANCE_MIN / 2 || lost.iter().any(is_inside)
 }
 
 /// Whether a place was lost: no message is there now, or will be.
-pub(crate) fn contains(user: &User, place: Cursor) -> bool {
-    let is_skipped = |range: &Range| (range.first..=range.last).contains(&place.seq);
-    if place.incarnation == user.incarnation {
-        let is_beyond = place.seq != DROPPED_SEQ && place.seq >= user.next_seq + AHEAD / 2;
+pub(crate) fn is_lost(user: &User, message_ref: Cursor) -> bool {
+    let is_skipped = |range: &Range| (range.first..=range.last).contains(&message_ref.seq);
+    if message_ref.incarnation == user.incarnation {
+        let is_beyond = message_ref.seq != DROPPED_SEQ
+            && message_ref.seq >= user.next_seq + LEAP_DISTANCE_MIN / 2;
         is_beyond || user.lost.iter().any(is_skipped)
     } else {
         // The account had been created again after the state that is left.
-        place.incarnation > user.incarnation
+        message_ref.incarnation > user.incarnation
     }
 }
 
@@ -135,7 +136,7 @@ pub(crate) fn rank(user: &User, seq: u64) -> u64 {
 }
 
 /// The seq of this rank.
-pub(crate) fn at(user: &User, rank: u64) -> u64 {
+pub(crate) fn seq_at_rank(user: &User, rank: u64) -> u64 {
     user.lost.iter().fold(rank, |seq, range| {
         if seq >= range.first {
             seq + (range.last - range.first + 1)
@@ -162,64 +163,64 @@ mod tests {
     #[test]
     fn skipped_seqs_have_no_rank() {
         let mut user = user(4);
-        skip(&mut user, Leap::recovery(0));
-        let first = AHEAD + 4;
+        apply_leap(&mut user, Leap::recovery(0));
+        let first = LEAP_DISTANCE_MIN + 4;
         assert_eq!(user.next_seq, first);
         user.next_seq += 2;
-        skip(&mut user, Leap::recovery(0));
-        let second = first + 2 + AHEAD;
+        apply_leap(&mut user, Leap::recovery(0));
+        let second = first + 2 + LEAP_DISTANCE_MIN;
         let seqs = [1, 2, 3, first, first + 1, second, second + 1];
         for (before, seq) in seqs.into_iter().enumerate() {
             let count = before as u64 + 1;
-            assert_eq!((rank(&user, seq), at(&user, count)), (count, seq));
+            assert_eq!((rank(&user, seq), seq_at_rank(&user, count)), (count, seq));
         }
         assert_eq!([4, first - 1].map(|seq| rank(&user, seq)), [3, 3]);
     }
 
     #[test]
-    fn surplus_ranges_are_merged_if_adjacent_and_otherwise_forgotten() {
+    fn excess_ranges_are_merged_if_adjacent_or_else_dropped() {
         let mut user = user(1);
-        (0..2 * RANGES_MAX).for_each(|_| skip(&mut user, Leap::recovery(0)));
+        (0..2 * RANGES_MAX).for_each(|_| apply_leap(&mut user, Leap::recovery(0)));
         assert_eq!(user.lost.len(), RANGES_MAX);
         assert_eq!(rank(&user, user.next_seq), 1);
         for _ in 0..2 * RANGES_MAX {
             user.next_seq += 1;
-            skip(&mut user, Leap::recovery(0));
+            apply_leap(&mut user, Leap::recovery(0));
         }
         assert_eq!(user.lost.len(), RANGES_MAX);
     }
 
     #[test]
-    fn seqs_of_a_sibling_history_are_foreign_and_those_of_the_parent_are_not() {
-        let after = |next_seq, leap| {
+    fn sibling_seqs_are_foreign_but_parent_seqs_are_not() {
+        let user_after = |next_seq, leap| {
             let mut user = user(next_seq);
-            skip(&mut user, leap);
+            apply_leap(&mut user, leap);
             user
         };
         let leaps = [0, 1].map(Leap::recovery).into_iter();
         let leaps = leaps.chain([7, u64::MAX].map(Leap::restore));
-        let histories: Vec<User> = leaps.map(|leap| after(11, leap)).collect();
-        for (at, own) in histories.iter().enumerate() {
+        let histories: Vec<User> = leaps.map(|leap| user_after(11, leap)).collect();
+        for (index, own) in histories.iter().enumerate() {
             let foreign = |seq| is_foreign(&own.lost, own.next_seq - 1, seq);
             assert!(
                 ![0, 10, 11, 5_000, own.next_seq - 1]
                     .into_iter()
                     .any(foreign)
             );
-            for sibling in histories[..at].iter().chain(&histories[at + 1..]) {
+            for sibling in histories[..index].iter().chain(&histories[index + 1..]) {
                 assert!(foreign(sibling.next_seq - 1) && foreign(sibling.next_seq + 9));
             }
         }
     }
 
     #[test]
-    fn a_place_of_a_later_account_is_lost() {
+    fn skipped_seqs_and_later_incarnations_count_as_lost() {
         let mut user = user(3);
-        skip(&mut user, Leap::recovery(0));
-        let place = |incarnation, seq| Cursor { incarnation, seq };
-        let lost = [place(1, 3), place(1, AHEAD + 2), place(2, 1)];
-        let not_lost = [place(1, 2), place(1, AHEAD + 3), place(0, 3)];
-        assert!(lost.iter().all(|place| contains(&user, *place)));
-        assert!(!not_lost.iter().any(|place| contains(&user, *place)));
+        apply_leap(&mut user, Leap::recovery(0));
+        let cursor = |incarnation, seq| Cursor { incarnation, seq };
+        let lost = [cursor(1, 3), cursor(1, LEAP_DISTANCE_MIN + 2), cursor(2, 1)];
+        let not_lost = [cursor(1, 2), cursor(1, LEAP_DISTANCE_MIN + 3), cursor(0, 3)];
+        assert!(lost.iter().all(|cursor| is_lost(&user, *cursor)));
+        assert!(!not_lost.iter().any(|cursor| is_lost(&user, *cursor)));
     }
 }

@@ -20,7 +20,7 @@ fn log_in(shard: &mut Shard, token: u8, key: u8) -> Result<u32, Code> {
         token_hash: vec![token; 32].into(),
         expires_ms: NOON_MS + TOKEN_LIFE_MAX_MS,
     };
-    match shard.one(add_user(ANN, Some(device))) {
+    match shard.apply_one(add_user(ANN, Some(device))) {
         outcome::Outcome::Device(added) => Ok(added.device),
         outcome::Outcome::Rejected(error) => Err(error.code()),
         other => panic!("no device: {other:?}"),
@@ -35,7 +35,7 @@ fn add_user(user: &str, device: Option<TokenDevice>) -> Command {
     })
 }
 
-fn change(service: &str, change: Change) -> Command {
+fn change_service(service: &str, change: Change) -> Command {
     Command::ChangeService(ChangeService {
         user: service.into(),
         key_hash: vec![9; 32].into(),
@@ -53,9 +53,9 @@ fn webhook(url: &str) -> Change {
 }
 
 /// The planned calls of webhooks, each with its failures.
-fn calls(shard: &Shard) -> Vec<(JobId, u32)> {
+fn webhook_jobs(shard: &Shard) -> Vec<(JobId, u32)> {
     let jobs = shard
-        .read()
+        .reader()
         .due_jobs(u64::MAX, None, 99)
         .unwrap()
         .into_iter();
@@ -63,17 +63,17 @@ fn calls(shard: &Shard) -> Vec<(JobId, u32)> {
     calls.map(|(id, job)| (id, job.failures)).collect()
 }
 
-fn finish(shard: &mut Shard, job: JobId, retry_at_ms: u64) {
-    let finish = Command::FinishJob(FinishJob {
+fn finish_job(shard: &mut Shard, job: JobId, retry_at_ms: u64) {
+    let finish_job = Command::FinishJob(FinishJob {
         job: Some(job),
         retry_at_ms,
         token_is_invalid: false,
     });
-    assert_eq!(shard.done(finish), Ok(false));
+    assert_eq!(shard.execute(finish_job), Ok(false));
 }
 
 #[test]
-fn a_token_adds_one_device() {
+fn token_adds_only_one_device() {
     let mut shard = Shard::new();
     assert_eq!(log_in(&mut shard, 1, 1), Ok(1));
     assert_eq!(log_in(&mut shard, 1, 1), Ok(1));
@@ -82,33 +82,33 @@ fn a_token_adds_one_device() {
     assert_eq!(shard.seqs(ANN), [1], "the first device is told");
     assert_eq!(log_in(&mut shard, 1, 2), Err(Code::Forbidden));
 
-    assert_eq!(shard.done(remove_device(ANN, "browser-1")), Ok(false));
+    assert_eq!(shard.execute(remove_device(ANN, "browser-1")), Ok(false));
     assert_eq!(log_in(&mut shard, 1, 1), Err(Code::Forbidden));
     shard.now_ms += TOKEN_LIFE_MAX_MS;
     assert_eq!(log_in(&mut shard, 3, 3), Err(Code::Unauthenticated));
 }
 
 #[test]
-fn a_token_takes_over_no_other_account() {
+fn token_cannot_take_over_other_accounts() {
     let mut shard = Shard::new();
     for other in ["alice", "+4915100000001", TEAM] {
-        assert_eq!(shard.done(add_user(other, None)), Err(Code::Invalid));
+        assert_eq!(shard.execute(add_user(other, None)), Err(Code::Invalid));
     }
-    for person in [ANN, "+4915100000001", TEAM] {
-        let hooked = shard.done(change(person, webhook("https://example.com")));
-        assert_eq!(hooked, Err(Code::Invalid));
+    for user in [ANN, "+4915100000001", TEAM] {
+        let result = shard.execute(change_service(user, webhook("https://example.com")));
+        assert_eq!(result, Err(Code::Invalid));
     }
 }
 
 #[test]
-fn messages_wait_for_the_first_login_and_a_suspension_rejects_it() {
+fn messages_queue_until_first_login_and_suspension_blocks_login() {
     let mut shard = Shard::new();
-    assert_eq!(shard.done(add_user(ANN, None)), Ok(false));
-    assert_eq!(shard.say("bob", ANN, item(1)), Ok(Status::Accepted));
+    assert_eq!(shard.execute(add_user(ANN, None)), Ok(false));
+    assert_eq!(shard.send_one("bob", ANN, item(1)), Ok(Status::Accepted));
     for (suspended, response) in [(true, Err(Code::Suspended)), (false, Ok(1))] {
         let user = ANN.into();
         let suspend = Command::Suspend(Suspend { user, suspended });
-        assert_eq!(shard.done(suspend), Ok(false));
+        assert_eq!(shard.execute(suspend), Ok(false));
         assert_eq!(log_in(&mut shard, 1, 1), response);
     }
     assert_eq!(shard.user(ANN).devices[0].cursor_seq, 0);
@@ -116,7 +116,7 @@ fn messages_wait_for_the_first_login_and_a_suspension_rejects_it() {
 }
 
 #[test]
-fn a_login_to_a_full_account_replaces_the_oldest_device() {
+fn login_at_device_limit_replaces_oldest_device() {
     let mut shard = Shard::new();
     shard.limits.devices_max = 2;
     for number in 1..=3 {
@@ -127,7 +127,7 @@ fn a_login_to_a_full_account_replaces_the_oldest_device() {
 }
 
 #[test]
-fn only_services_make_and_change_the_groups_of_the_app() {
+fn only_service_accounts_manage_app_groups() {
     let mut shard = Shard::new();
     let edit = |add: &[&str]| GroupEdit {
         name: "Team".into(),
@@ -136,69 +136,75 @@ fn only_services_make_and_change_the_groups_of_the_app() {
     };
     let manage = |group, add| in_group(group, "billing", Action::Manage(edit(add)));
     assert_eq!(
-        shard.done(create_group(TEAM, "bob", &[])),
+        shard.execute(create_group(TEAM, "bob", &[])),
         Err(Code::Invalid)
     );
-    assert_eq!(shard.done(manage(GROUP, &["bob"])), Err(Code::Invalid));
-    assert_eq!(shard.done(manage(TEAM, &[])), Err(Code::NotFound));
+    assert_eq!(shard.execute(manage(GROUP, &["bob"])), Err(Code::Invalid));
+    assert_eq!(shard.execute(manage(TEAM, &[])), Err(Code::NotFound));
     for add in [&["alice"], &["alice"], &["bob"]] {
-        assert_eq!(shard.done(manage(TEAM, add)), Ok(false));
-        shard.settle();
+        assert_eq!(shard.execute(manage(TEAM, add)), Ok(false));
+        shard.drain_outbox();
     }
-    let (_, members) = shard.read().group(TEAM).unwrap();
+    let (_, members) = shard.reader().group(TEAM).unwrap();
     let members: Vec<_> = members
         .iter()
         .map(|(_, it)| (&it.user[..], it.role()))
         .collect();
     let member = GroupRole::Member;
     assert_eq!(members, [("alice", member), ("bob", member)]);
-    assert_eq!(shard.say("bob", TEAM, item(1)), Ok(Status::Accepted));
+    assert_eq!(shard.send_one("bob", TEAM, item(1)), Ok(Status::Accepted));
     let by_alice = in_group(TEAM, "alice", Action::Edit(edit(&["carol"])));
-    assert_eq!(shard.done(by_alice), Err(Code::Forbidden));
+    assert_eq!(shard.execute(by_alice), Err(Code::Forbidden));
 }
 
 /// Goal: a message that comes at any moment of a call gets a call, and no job is left when the queue is empty.
 #[test]
-fn a_webhook_has_one_job_while_entries_wait() {
+fn webhook_has_one_job_while_entries_are_pending() {
     let mut shard = Shard::new();
-    assert_eq!(shard.done(change("bot", webhook("https://a"))), Ok(false));
-    assert_eq!(calls(&shard), []);
-    assert_eq!(shard.say("bob", "bot", item(1)), Ok(Status::Accepted));
-    let [(first, 0)] = calls(&shard)[..] else {
+    assert_eq!(
+        shard.execute(change_service("bot", webhook("https://a"))),
+        Ok(false)
+    );
+    assert_eq!(webhook_jobs(&shard), []);
+    assert_eq!(shard.send_one("bob", "bot", item(1)), Ok(Status::Accepted));
+    let [(first, 0)] = webhook_jobs(&shard)[..] else {
         panic!("one call");
     };
-    finish(&mut shard, first, NOON_MS + 1_000);
-    assert_eq!(shard.say("bob", "bot", item(2)), Ok(Status::Accepted));
-    let [(again, 1)] = calls(&shard)[..] else {
+    finish_job(&mut shard, first, NOON_MS + 1_000);
+    assert_eq!(shard.send_one("bob", "bot", item(2)), Ok(Status::Accepted));
+    let [(retry, 1)] = webhook_jobs(&shard)[..] else {
         panic!("a new message does not end the pause");
     };
-    assert_eq!(again.due_ms, NOON_MS + 1_000);
+    assert_eq!(retry.due_ms, NOON_MS + 1_000);
 
     assert_eq!(shard.ack("bot", 1, 1), Ok((1, false)));
     for _ in 0..2 {
-        finish(&mut shard, again, 0);
+        finish_job(&mut shard, retry, 0);
     }
-    let [(next, 0)] = calls(&shard)[..] else {
+    let [(next, 0)] = webhook_jobs(&shard)[..] else {
         panic!("one call for the second message");
     };
     assert_eq!(next.due_ms, NOON_MS);
     // The node has died after its acknowledgement.
     assert_eq!(shard.ack("bot", 1, 2), Ok((2, false)));
     shard.run_jobs();
-    assert_eq!(calls(&shard), []);
-    assert_eq!(shard.say("bob", "bot", item(3)), Ok(Status::Accepted));
-    assert_eq!(calls(&shard).len(), 1);
+    assert_eq!(webhook_jobs(&shard), []);
+    assert_eq!(shard.send_one("bob", "bot", item(3)), Ok(Status::Accepted));
+    assert_eq!(webhook_jobs(&shard).len(), 1);
 }
 
 #[test]
-fn messages_wait_while_a_service_has_no_webhook() {
+fn messages_stay_queued_while_webhook_is_unset() {
     let mut shard = Shard::new();
-    assert_eq!(shard.done(change("bot", webhook(""))), Ok(false));
-    assert_eq!(shard.say("bob", "bot", item(1)), Ok(Status::Accepted));
-    for (url, planned) in [("https://a", 1), ("", 0), ("https://b", 1)] {
-        assert_eq!(shard.done(change("bot", webhook(url))), Ok(false));
-        assert_eq!(calls(&shard).len(), planned, "{url}");
+    assert_eq!(shard.execute(change_service("bot", webhook(""))), Ok(false));
+    assert_eq!(shard.send_one("bob", "bot", item(1)), Ok(Status::Accepted));
+    for (url, job_count) in [("https://a", 1), ("", 0), ("https://b", 1)] {
+        assert_eq!(
+            shard.execute(change_service("bot", webhook(url))),
+            Ok(false)
+        );
+        assert_eq!(webhook_jobs(&shard).len(), job_count, "{url}");
     }
-    assert_eq!(shard.done(remove_account("bot")), Ok(false));
-    assert_eq!(calls(&shard), []);
+    assert_eq!(shard.execute(remove_account("bot")), Ok(false));
+    assert_eq!(webhook_jobs(&shard), []);
 }

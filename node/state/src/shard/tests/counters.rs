@@ -17,7 +17,7 @@ use crate::testing::harness::*;
 
 /// What rows hold, or what is counted about them.
 #[derive(Debug, Default, PartialEq)]
-struct Sums {
+struct Totals {
     accounts: u64,
     /// Number and bytes of the entries of each user.
     queues: BTreeMap<String, (u64, u64)>,
@@ -26,7 +26,7 @@ struct Sums {
     read_marks: BTreeMap<String, u64>,
     blocked: BTreeMap<String, u32>,
     contacts: BTreeMap<String, u32>,
-    questions: BTreeMap<String, u32>,
+    subscription_requests: BTreeMap<String, u32>,
     groups: BTreeMap<String, u32>,
     groups_of_strangers: BTreeMap<String, u32>,
     /// To how many groups each inviter has added a user.
@@ -40,8 +40,8 @@ struct Sums {
 }
 
 /// Reads all rows. Returns what they hold, and what is counted.
-fn sums(shard: &Shard) -> (Sums, Sums) {
-    let (mut held, mut counted) = (Sums::default(), Sums::default());
+fn compute_totals(shard: &Shard) -> (Totals, Totals) {
+    let (mut actual, mut recorded) = (Totals::default(), Totals::default());
     for (key, row) in shard.rows() {
         macro_rules! decode {
             ($type:ty) => {
@@ -49,96 +49,98 @@ fn sums(shard: &Shard) -> (Sums, Sums) {
             };
         }
         match Key::decode(Column::State, &key).unwrap() {
-            Key::Applied(_) => counted.accounts = decode!(Applied).accounts,
+            Key::Applied(_) => recorded.accounts = decode!(Applied).accounts,
             Key::User(_, name) => {
                 let user = decode!(User);
-                held.accounts += u64::from(!user.removed && !user.is_group);
+                actual.accounts += u64::from(!user.removed && !user.is_group);
                 let queue = (user.entries, user.bytes);
-                counted.queues.insert(name.into(), queue);
-                counted.read_marks.insert(name.into(), user.read_marks);
-                counted.blocked.insert(name.into(), user.blocked);
+                recorded.queues.insert(name.into(), queue);
+                recorded.read_marks.insert(name.into(), user.read_marks);
+                recorded.blocked.insert(name.into(), user.blocked);
             }
             Key::AccountRow(_, name) => {
                 let row = decode!(AccountRow);
-                counted.contacts.insert(name.into(), row.contacts);
-                counted
-                    .questions
+                recorded.contacts.insert(name.into(), row.contacts);
+                recorded
+                    .subscription_requests
                     .insert(name.into(), row.subscription_requests);
-                counted.groups.insert(name.into(), row.groups);
+                recorded.groups.insert(name.into(), row.groups);
                 let of_strangers = row.groups_of_strangers;
-                counted
+                recorded
                     .groups_of_strangers
                     .insert(name.into(), of_strangers);
-                counted.topics.insert(name.into(), row.topics);
+                recorded.topics.insert(name.into(), row.topics);
                 let bytes = row.published_bytes;
-                counted.published_bytes.insert(name.into(), bytes);
-                counted.media_bytes.insert(name.into(), row.media_bytes);
+                recorded.published_bytes.insert(name.into(), bytes);
+                recorded.media_bytes.insert(name.into(), row.media_bytes);
             }
             Key::Entry(_, name, _) => {
                 let entry = decode!(Entry);
                 let bytes = entries::entry_bytes(entry.envelope.as_ref().unwrap());
-                let queue = held.queues.entry(name.into()).or_default();
+                let queue = actual.queues.entry(name.into()).or_default();
                 *queue = (queue.0 + 1, queue.1 + bytes);
                 if let Some(holder) = entries::holder(&entry) {
-                    let share = held.shares.entry((name.into(), holder)).or_default();
+                    let share = actual.shares.entry((name.into(), holder)).or_default();
                     *share = (share.0 + 1, share.1 + bytes);
                 }
             }
             Key::QueueShare(_, name, from) => {
                 let share = decode!(QueueShare);
                 let share = (share.entries, share.bytes);
-                counted.shares.insert((name.into(), from), share);
+                recorded.shares.insert((name.into(), from), share);
             }
-            Key::ReadMark(_, name, _) => *held.read_marks.entry(name.into()).or_default() += 1,
-            Key::Block(_, name, _) => *held.blocked.entry(name.into()).or_default() += 1,
+            Key::ReadMark(_, name, _) => *actual.read_marks.entry(name.into()).or_default() += 1,
+            Key::Block(_, name, _) => *actual.blocked.entry(name.into()).or_default() += 1,
             Key::Contact(_, name, _) => {
-                let of = if decode!(Contact).is_listed {
-                    &mut held.contacts
+                let counts = if decode!(Contact).is_listed {
+                    &mut actual.contacts
                 } else {
-                    &mut held.questions
+                    &mut actual.subscription_requests
                 };
-                *of.entry(name.into()).or_default() += 1;
+                *counts.entry(name.into()).or_default() += 1;
             }
             Key::Membership(_, name, _) => {
                 let row = decode!(MembershipRow);
-                *held.groups.entry(name.into()).or_default() += 1;
-                let of_strangers = held.groups_of_strangers.entry(name.into());
+                *actual.groups.entry(name.into()).or_default() += 1;
+                let of_strangers = actual.groups_of_strangers.entry(name.into());
                 *of_strangers.or_default() += u32::from(row.is_by_stranger);
                 if let Ok(inviter) = <[u8; 16]>::try_from(&row.by[..]) {
                     let inviter = (name.into(), UserHash(inviter));
-                    *held.inviters.entry(inviter).or_default() += 1;
+                    *actual.inviters.entry(inviter).or_default() += 1;
                 }
             }
             Key::InviterShare(_, name, inviter) => {
                 let share = decode!(Number).number;
-                counted.inviters.insert((name.into(), inviter), share);
+                recorded.inviters.insert((name.into(), inviter), share);
             }
             Key::Topic(_, name, topic) => {
-                *held.topics.entry(name.into()).or_default() += 1;
+                *actual.topics.entry(name.into()).or_default() += 1;
                 let items = decode!(TopicRow).items;
-                counted.items.insert((name.into(), topic.into()), items);
+                recorded.items.insert((name.into(), topic.into()), items);
             }
             Key::Item(_, name, topic, id) => {
-                let bytes = pubsub::size(id, &decode!(ItemRow));
-                *held.published_bytes.entry(name.into()).or_default() += bytes;
+                let bytes = pubsub::item_bytes(id, &decode!(ItemRow));
+                *actual.published_bytes.entry(name.into()).or_default() += bytes;
                 let topic = (name.into(), topic.into());
-                *held.items.entry(topic).or_default() += 1;
+                *actual.items.entry(topic).or_default() += 1;
             }
             Key::Media(_, name, _) => {
-                let bytes = media::counted(&decode!(Media));
-                *held.media_bytes.entry(name.into()).or_default() += bytes;
+                let bytes = media::charged_bytes(&decode!(Media));
+                *actual.media_bytes.entry(name.into()).or_default() += bytes;
             }
-            Key::Outbox(_, destination, _) => *held.outbox.entry(destination).or_default() += 1,
+            Key::Outbox(_, destination, _) => *actual.outbox.entry(destination).or_default() += 1,
             Key::OutboxHead(_, destination) => {
-                counted.outbox.insert(destination, decode!(OutboxHead).rows);
+                recorded
+                    .outbox
+                    .insert(destination, decode!(OutboxHead).rows);
             }
             _ => {}
         }
     }
-    (held.without_zeros(), counted.without_zeros())
+    (actual.without_zeros(), recorded.without_zeros())
 }
 
-impl Sums {
+impl Totals {
     fn without_zeros(mut self) -> Self {
         self.queues.retain(|_, queue| *queue != (0, 0));
         for counts in [
@@ -151,7 +153,7 @@ impl Sums {
         for counts in [
             &mut self.blocked,
             &mut self.contacts,
-            &mut self.questions,
+            &mut self.subscription_requests,
             &mut self.groups,
             &mut self.groups_of_strangers,
             &mut self.topics,
@@ -167,19 +169,19 @@ impl Sums {
 proptest! {
     /// Goal: each sum is that of the rows which exist, and a user without an account has no rows.
     #[test]
-    fn commands_of_every_kind_keep_the_sums(bytes in prop::collection::vec(any::<u8>(), 0..4000)) {
+    fn counters_match_rows_after_random_commands(bytes in prop::collection::vec(any::<u8>(), 0..4000)) {
         let shard = Shard::empty();
-        let log = command_generator::log(&bytes, 150);
+        let log = command_generator::generate_log(&bytes, 150);
         let mut rest = &log[..];
         while let Some(batch) = command_generator::next_batch(&mut rest, 4) {
             let mut txn = Txn::new(&shard.store, HOME);
             shard.machine.apply(&mut txn, &batch).unwrap();
             shard.store.write(Writes(txn.into_ops())).unwrap();
         }
-        let (held, counted) = sums(&shard);
-        prop_assert_eq!(held, counted);
+        let (actual, recorded) = compute_totals(&shard);
+        prop_assert_eq!(actual, recorded);
         for name in command_generator::USERS {
-            if shard.read().user(name).unwrap().is_none() {
+            if shard.reader().user(name).unwrap().is_none() {
                 let rows = keys::rows_of_user(HOME, name).map(|range| shard.store.scan(Column::State, range));
                 prop_assert_eq!(rows.into_iter().flatten().count(), 0, "{}", name);
             }

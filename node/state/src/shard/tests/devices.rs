@@ -6,7 +6,7 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, Kind, Notice, Status, notice};
 
-use crate::shard::LINK_VALID_MS;
+use crate::shard::LINK_TTL_MS;
 use crate::storage::Column;
 use crate::storage::keys::Key;
 use crate::testing::harness::*;
@@ -31,7 +31,7 @@ fn link(name: &'static str, code: &'static str) -> AddDevice {
 }
 
 fn add_device(shard: &mut Shard, add: AddDevice) -> Result<u32, Code> {
-    match shard.one(Command::AddDevice(add)) {
+    match shard.apply_one(Command::AddDevice(add)) {
         outcome::Outcome::Device(added) => Ok(added.device),
         outcome::Outcome::Rejected(error) => Err(error.code()),
         other => panic!("not a device's outcome: {other:?}"),
@@ -47,7 +47,7 @@ fn block(peer: &str, blocked: bool) -> Command {
     })
 }
 
-fn see(device: u32) -> Command {
+fn touch_device(device: u32) -> Command {
     let user = "bob".into();
     Command::TouchDevice(TouchDevice {
         user,
@@ -58,7 +58,7 @@ fn see(device: u32) -> Command {
 
 /// Bob's notices: the seq, and the device that was added or removed.
 fn notices(shard: &Shard) -> Vec<(u64, &'static str, String)> {
-    let slice = shard.read().entries("bob", 1, 99, u64::MAX).unwrap();
+    let slice = shard.reader().entries("bob", 1, 99, u64::MAX).unwrap();
     let notices = slice.entries.into_iter().filter_map(|(seq, entry)| {
         let envelope = entry.envelope.unwrap();
         if envelope.kind() != Kind::Notice {
@@ -76,27 +76,27 @@ fn notices(shard: &Shard) -> Vec<(u64, &'static str, String)> {
 }
 
 #[test]
-fn a_code_links_one_device_and_the_others_are_told() {
+fn link_code_adds_one_device_and_notifies_others() {
     let mut shard = Shard::new();
     assert_eq!(
         add_device(&mut shard, link("tv", "")),
         Ok(2),
         "an administrator"
     );
-    assert_eq!(shard.done(create_link(1, "code")), Ok(false));
+    assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
     let before = shard.rows();
     let rejected = Err(Code::WrongPin);
     assert_eq!(add_device(&mut shard, link("laptop", "other")), rejected);
-    let nobody = AddDevice {
+    let unknown_user = AddDevice {
         user: "nobody".into(),
         ..link("laptop", "code")
     };
-    assert_eq!(add_device(&mut shard, nobody), rejected);
-    shard.now_ms += LINK_VALID_MS;
+    assert_eq!(add_device(&mut shard, unknown_user), rejected);
+    shard.now_ms += LINK_TTL_MS;
     assert_eq!(add_device(&mut shard, link("laptop", "code")), rejected);
     assert_eq!(shard.rows().len(), before.len());
 
-    assert_eq!(shard.done(create_link(1, "code")), Ok(false));
+    assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
     assert_eq!(add_device(&mut shard, link("laptop", "code")), Ok(3));
     assert_eq!(
         add_device(&mut shard, link("laptop", "code")),
@@ -114,43 +114,43 @@ fn a_code_links_one_device_and_the_others_are_told() {
 
 /// Regression: a removed device could come back with a code that it had got before.
 #[test]
-fn a_removal_ends_the_code_for_linking() {
+fn removing_device_revokes_link_code() {
     let mut shard = Shard::new();
     assert_eq!(add_device(&mut shard, link("stolen", "")), Ok(2));
-    assert_eq!(shard.done(create_link(2, "code")), Ok(false));
-    assert_eq!(shard.done(remove_device("bob", "stolen")), Ok(false));
-    let back = add_device(&mut shard, link("thief", "code"));
-    assert_eq!(back, Err(Code::WrongPin));
+    assert_eq!(shard.execute(create_link(2, "code")), Ok(false));
+    assert_eq!(shard.execute(remove_device("bob", "stolen")), Ok(false));
+    let result = add_device(&mut shard, link("thief", "code"));
+    assert_eq!(result, Err(Code::WrongPin));
 }
 
 /// Goal: a notice that an older device has not read yet holds back no tick, and nobody gets receipts for it.
 #[test]
-fn a_notice_has_no_sender_and_holds_back_no_tick() {
+fn notice_neither_gets_nor_delays_receipts() {
     let mut shard = Shard::new();
-    assert_eq!(shard.done(create_link(1, "code")), Ok(false));
+    assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
     assert_eq!(add_device(&mut shard, link("laptop", "code")), Ok(2));
-    fill(&mut shard, 1..=1);
+    fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 2, 2), Ok((2, false)));
-    assert_eq!(owed(&shard), [delivered("alice", 2)]);
-    assert_eq!(shard.done(read("bob", 2, "", 1)), Err(Code::Invalid));
+    assert_eq!(pending_receipts(&shard), [delivered("alice", 2)]);
+    assert_eq!(shard.execute(read("bob", 2, "", 1)), Err(Code::Invalid));
     shard.now_ms += TTL_MS + DAY_MS;
-    assert_eq!(shard.done(expire(&["bob"])), Ok(false));
+    assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
     assert_eq!(shard.seqs("bob"), [0; 0]);
-    assert_eq!(owed(&shard), [delivered("alice", 2)]);
+    assert_eq!(pending_receipts(&shard), [delivered("alice", 2)]);
 }
 
 #[test]
-fn a_full_queue_drops_the_notice() {
+fn full_queue_drops_notice() {
     let mut shard = Shard::new();
     shard.limits.queue_entries_max = 1;
-    fill(&mut shard, 1..=1);
-    assert_eq!(shard.done(create_link(1, "code")), Ok(false));
+    fill_queue(&mut shard, 1..=1);
+    assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
     assert_eq!(add_device(&mut shard, link("laptop", "code")), Ok(2));
     assert_eq!(shard.seqs("bob"), [1]);
 }
 
 #[test]
-fn a_device_with_a_password_cannot_manage_the_account() {
+fn password_device_cannot_manage_account() {
     let mut shard = Shard::new();
     let password = AddDevice {
         by_device: 1,
@@ -160,9 +160,9 @@ fn a_device_with_a_password_cannot_manage_the_account() {
     };
     assert_eq!(add_device(&mut shard, password), Ok(2));
     let rows = shard.rows();
-    assert_eq!(shard.done(create_link(2, "code")), Err(Code::Forbidden));
+    assert_eq!(shard.execute(create_link(2, "code")), Err(Code::Forbidden));
     assert_eq!(
-        shard.done(create_link(3, "code")),
+        shard.execute(create_link(3, "code")),
         Err(Code::Unauthenticated)
     );
     assert_eq!(shard.rows(), rows);
@@ -173,27 +173,27 @@ fn a_device_with_a_password_cannot_manage_the_account() {
         peer: "ann".into(),
         blocked: true,
     });
-    assert_eq!(shard.done(block), Ok(false));
+    assert_eq!(shard.execute(block), Ok(false));
 }
 
 #[test]
-fn a_device_may_remove_itself_and_repeat_that() {
+fn device_self_removal_is_idempotent() {
     let mut shard = Shard::new();
     shard.add("bob", "laptop");
-    assert_eq!(shard.effects.attach_again.len(), 1);
+    assert_eq!(shard.effects.reattach.len(), 1);
     let remove = Command::RemoveDevice(RemoveDevice {
         user: "bob".into(),
         name: "laptop".into(),
         by_device: 2,
     });
-    assert_eq!(shard.done(remove.clone()), Ok(false));
-    assert_eq!(shard.effects.attach_again.len(), 1);
-    assert_eq!(shard.done(remove), Ok(false));
+    assert_eq!(shard.execute(remove.clone()), Ok(false));
+    assert_eq!(shard.effects.reattach.len(), 1);
+    assert_eq!(shard.execute(remove), Ok(false));
     assert_eq!(notices(&shard), [(1, "removed", "laptop".to_owned())]);
 }
 
 #[test]
-fn a_name_changes_once() {
+fn device_rename_is_idempotent() {
     let mut shard = Shard::new();
     shard.add("bob", "laptop");
     let rename = |name: &str, new_name: &str| {
@@ -205,117 +205,135 @@ fn a_name_changes_once() {
         })
     };
     assert_eq!(
-        shard.done(rename("laptop", "phone")),
+        shard.execute(rename("laptop", "phone")),
         Err(Code::AlreadyExists)
     );
-    assert_eq!(shard.done(rename("laptop", "tv")), Ok(false));
-    assert_eq!(shard.done(rename("laptop", "tv")), Ok(false));
-    assert_eq!(shard.done(rename("laptop", "car")), Err(Code::NotFound));
+    assert_eq!(shard.execute(rename("laptop", "tv")), Ok(false));
+    assert_eq!(shard.execute(rename("laptop", "tv")), Ok(false));
+    assert_eq!(shard.execute(rename("laptop", "car")), Err(Code::NotFound));
     assert_eq!(shard.user("bob").devices[1].name, "tv");
 }
 
 #[test]
-fn idle_devices_are_removed_but_never_the_last_one() {
+fn removes_idle_devices_except_last_one() {
     let mut shard = Shard::new();
     shard.add("bob", "laptop");
     shard.add("bob", "tv");
     let run = |shard: &mut Shard| {
-        let due = shard.read().due_jobs(shard.now_ms, None, 99).unwrap();
+        let due = shard.reader().due_jobs(shard.now_ms, None, 99).unwrap();
         let jobs: Vec<_> = due.into_iter().map(|(id, _)| id).collect();
         let count = jobs.len();
-        assert_eq!(shard.done(Command::RunJob(RunJob { jobs })), Ok(false));
+        assert_eq!(shard.execute(Command::RunJob(RunJob { jobs })), Ok(false));
         count
     };
     let names = |shard: &Shard| {
         let devices = shard.user("bob").devices.into_iter();
         devices.map(|device| device.name).collect::<Vec<_>>()
     };
-    shard.pass_days(10);
-    assert_eq!(shard.done(see(2)), Ok(false));
+    shard.advance_days(10);
+    assert_eq!(shard.execute(touch_device(2)), Ok(false));
     assert_eq!(run(&mut shard), 0);
-    shard.pass_days(21);
+    shard.advance_days(21);
     assert_eq!(run(&mut shard), 1);
     assert_eq!(names(&shard), ["laptop"], "seen last");
-    assert_eq!(shard.effects.ended.len(), 2);
+    assert_eq!(shard.effects.closed_sessions.len(), 2);
     // The notices are for the device that is left.
-    let gone = ["phone", "tv"].map(str::to_owned);
-    let told: Vec<_> = notices(&shard).into_iter().map(|notice| notice.2).collect();
-    assert_eq!(told, gone);
+    let removed = ["phone", "tv"].map(str::to_owned);
+    let notified: Vec<_> = notices(&shard).into_iter().map(|notice| notice.2).collect();
+    assert_eq!(notified, removed);
     shard.now_ms += 1000 * DAY_MS;
     assert_eq!(run(&mut shard), 0, "one device needs no job");
 }
 
 /// The gap is an outage, the age of a restored backup, or a jump of the clock.
 #[test]
-fn time_without_service_is_not_idle_time() {
+fn downtime_does_not_count_as_idle_time() {
     let mut shard = Shard::new();
     shard.add("bob", "laptop");
     shard.now_ms += 35 * DAY_MS;
     shard.run_jobs();
     assert_eq!(shard.user("bob").devices.len(), 2);
-    shard.pass_days(31);
+    shard.advance_days(31);
     shard.run_jobs();
     assert_eq!(shard.user("bob").devices.len(), 1);
 }
 
 #[test]
-fn a_blocked_sender_sees_one_tick_for_ever() {
+fn message_from_blocked_sender_stays_accepted_forever() {
     let mut shard = Shard::new();
-    assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("alice", "bob", item(1)),
+        Ok(Status::Accepted)
+    );
     for _ in 0..2 {
-        assert_eq!(shard.done(block("alice", true)), Ok(false));
+        assert_eq!(shard.execute(block("alice", true)), Ok(false));
         assert_eq!(shard.user("bob").blocked, 1);
     }
-    assert_eq!(shard.read().blocked("bob").unwrap(), ["alice"]);
-    assert_eq!(shard.say("alice", "bob", item(2)), Ok(Status::Accepted));
-    assert_eq!(shard.say("alice", "bob", item(2)), Ok(Status::Accepted));
+    assert_eq!(shard.reader().blocked("bob").unwrap(), ["alice"]);
+    assert_eq!(
+        shard.send_one("alice", "bob", item(2)),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(
+        shard.send_one("alice", "bob", item(2)),
+        Ok(Status::Accepted)
+    );
     assert_eq!(shard.seqs("bob"), [1, 2], "a message, and the block");
     for _ in 0..2 {
-        assert_eq!(shard.done(block("alice", false)), Ok(false));
+        assert_eq!(shard.execute(block("alice", false)), Ok(false));
         assert_eq!(shard.user("bob").blocked, 0);
     }
-    assert_eq!(shard.say("alice", "bob", item(3)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("alice", "bob", item(3)),
+        Ok(Status::Accepted)
+    );
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
-    assert_eq!(shard.done(read("bob", 1, "alice", 4)), Ok(false));
-    assert_eq!(shard.say("alice", "bob", item(3)), Ok(Status::Read));
-    assert_eq!(shard.say("alice", "bob", item(2)), Ok(Status::Accepted));
+    assert_eq!(shard.execute(read("bob", 1, "alice", 4)), Ok(false));
+    assert_eq!(shard.send_one("alice", "bob", item(3)), Ok(Status::Read));
+    assert_eq!(
+        shard.send_one("alice", "bob", item(2)),
+        Ok(Status::Accepted)
+    );
     // Not even a new account of Bob's changes that.
-    assert_eq!(shard.done(remove_account("bob")), Ok(false));
+    assert_eq!(shard.execute(remove_account("bob")), Ok(false));
     shard.add("bob", "phone");
-    assert_eq!(shard.say("alice", "bob", item(2)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("alice", "bob", item(2)),
+        Ok(Status::Accepted)
+    );
 }
 
 #[test]
-fn a_suspended_account_is_told_why_and_still_gets_messages() {
+fn suspended_account_is_rejected_but_still_receives_messages() {
     let mut shard = Shard::new();
     let suspend = |suspended| {
         let user = "bob".into();
         Command::Suspend(Suspend { user, suspended })
     };
-    assert_eq!(shard.done(suspend(true)), Ok(false));
-    assert_eq!(shard.effects.ended[0].2, Code::Suspended);
-    assert_eq!(shard.done(create_link(1, "code")), Err(Code::Suspended));
-    fill(&mut shard, 1..=1);
-    assert_eq!(shard.done(suspend(false)), Ok(false));
-    assert_eq!(shard.done(create_link(1, "code")), Ok(false));
+    assert_eq!(shard.execute(suspend(true)), Ok(false));
+    assert_eq!(shard.effects.closed_sessions[0].2, Code::Suspended);
+    assert_eq!(shard.execute(create_link(1, "code")), Err(Code::Suspended));
+    fill_queue(&mut shard, 1..=1);
+    assert_eq!(shard.execute(suspend(false)), Ok(false));
+    assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
 }
 
 #[test]
-fn a_removed_account_leaves_no_settings() {
+fn removed_account_leaves_no_settings() {
     let mut shard = Shard::new();
     shard.add("bob", "laptop");
-    assert_eq!(shard.done(block("alice", true)), Ok(false));
-    assert_eq!(shard.done(create_link(1, "code")), Ok(false));
+    assert_eq!(shard.execute(block("alice", true)), Ok(false));
+    assert_eq!(shard.execute(create_link(1, "code")), Ok(false));
     let remove = Command::RemoveAccount(RemoveAccount {
         user: "bob".into(),
         by_device: 1,
         ..RemoveAccount::default()
     });
-    assert_eq!(shard.done(remove.clone()), Ok(false));
-    assert_eq!(shard.done(remove), Ok(false));
+    assert_eq!(shard.execute(remove.clone()), Ok(false));
+    assert_eq!(shard.execute(remove), Ok(false));
     let rows = shard.rows();
     let kinds = rows.iter().map(|(key, _)| Key::decode(Column::State, key));
-    let kinds: Vec<_> = kinds.map(|key| key.unwrap().what()).collect();
+    let kinds: Vec<_> = kinds.map(|key| key.unwrap().kind_name()).collect();
     assert_eq!(kinds, ["applied state", "user", "former account"]);
 }

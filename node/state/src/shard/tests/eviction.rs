@@ -6,7 +6,7 @@ use roost_proto::v1::{Code, Range, Status};
 use crate::testing::harness::*;
 
 /// A queue of 100 entries, and one more sender.
-fn small() -> Shard {
+fn small_shard() -> Shard {
     let mut shard = Shard::new();
     shard.limits.queue_entries_max = 100;
     shard.add("carol", "phone");
@@ -15,35 +15,38 @@ fn small() -> Shard {
 
 /// Sends messages until one is rejected. Returns the position of that message, and the reason.
 fn flood(shard: &mut Shard, from: &str, first: u64) -> (u64, Code) {
-    let sent = (first..first + 1000).map(|n| (n, shard.say(from, "bob", item(n))));
+    let sent = (first..first + 1000).map(|n| (n, shard.send_one(from, "bob", item(n))));
     let mut rejected = sent.filter_map(|(n, response)| Some((n, response.err()?)));
     rejected.next().unwrap()
 }
 
 /// Regression test: one sender filled a queue, and messages of all other senders were rejected.
 #[test]
-fn a_sender_leaves_room_for_the_next() {
-    let mut shard = small();
+fn one_sender_cannot_fill_queue() {
+    let mut shard = small_shard();
     let (rejected, code) = flood(&mut shard, "alice", 1);
     assert_eq!(code, Code::SenderQuota);
     assert!((50..60).contains(&rejected), "{rejected}");
-    assert_eq!(shard.say("carol", "bob", item(1)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("carol", "bob", item(1)),
+        Ok(Status::Accepted)
+    );
     // The rejection is final and has taken its position. When the recipient acknowledges entries, there is room for more.
     assert_eq!(
-        shard.say("alice", "bob", item(rejected)),
+        shard.send_one("alice", "bob", item(rejected)),
         Err(Code::SenderQuota)
     );
     assert_eq!(shard.ack("bob", 1, rejected), Ok((rejected, false)));
     assert_eq!(
-        shard.say("alice", "bob", item(rejected + 1)),
+        shard.send_one("alice", "bob", item(rejected + 1)),
         Ok(Status::Accepted)
     );
 }
 
 /// All devices of a sender have one share.
 #[test]
-fn more_devices_do_not_make_a_larger_share() {
-    let mut shard = small();
+fn extra_devices_do_not_increase_share() {
+    let mut shard = small_shard();
     flood(&mut shard, "alice", 1);
     let send = roost_proto::storage::Send {
         from: "alice".into(),
@@ -52,40 +55,49 @@ fn more_devices_do_not_make_a_larger_share() {
         items: vec![item(1)],
         ..roost_proto::storage::Send::default()
     };
-    assert_eq!(verdict(&shard.send(send)[0]), Err(Code::SenderQuota));
+    assert_eq!(send_result(&shard.send(send)[0]), Err(Code::SenderQuota));
 }
 
 #[test]
-fn bytes_have_shares_too() {
-    let mut shard = small();
+fn share_also_limits_bytes() {
+    let mut shard = small_shard();
     shard.limits.queue_bytes_max = 10_000;
     let large = |position| SendItem {
         body: vec![7; 900].into(),
         ..item(position)
     };
     let mut accepted = 0;
-    while shard.say("alice", "bob", large(accepted + 1)) == Ok(Status::Accepted) {
+    while shard.send_one("alice", "bob", large(accepted + 1)) == Ok(Status::Accepted) {
         accepted += 1;
     }
     assert!((4..7).contains(&accepted), "{accepted}");
-    assert_eq!(shard.say("carol", "bob", large(1)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("carol", "bob", large(1)),
+        Ok(Status::Accepted)
+    );
 }
 
 /// Regression test: a device that never connected stopped all messages to its user.
 #[test]
-fn entries_that_one_device_has_are_evicted_for_new_messages() {
-    let mut shard = small();
+fn evicts_delivered_entries_for_new_messages() {
+    let mut shard = small_shard();
     shard.add("bob", "tablet");
     for start in (1..=300).step_by(25) {
-        fill(&mut shard, start..=start + 24);
+        fill_queue(&mut shard, start..=start + 24);
         assert_eq!(shard.ack("bob", 1, start + 24), Ok((start + 24, false)));
     }
-    assert_eq!(shard.say("carol", "bob", item(1)), Ok(Status::Accepted));
-    assert_eq!(owed(&shard), [delivered("alice", 300)]);
-    assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Delivered));
+    assert_eq!(
+        shard.send_one("carol", "bob", item(1)),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(pending_receipts(&shard), [delivered("alice", 300)]);
+    assert_eq!(
+        shard.send_one("alice", "bob", item(1)),
+        Ok(Status::Delivered)
+    );
 
     // The tablet learns which range it has missed, and gets the rest.
-    let slice = shard.read().entries("bob", 1, 200, u64::MAX).unwrap();
+    let slice = shard.reader().entries("bob", 1, 200, u64::MAX).unwrap();
     let first = slice.entries[0].0;
     assert_eq!(
         slice.skipped,
@@ -101,26 +113,26 @@ fn entries_that_one_device_has_are_evicted_for_new_messages() {
 }
 
 #[test]
-fn entries_that_no_device_has_are_not_evicted() {
-    let mut shard = small();
+fn never_evicts_undelivered_entries() {
+    let mut shard = small_shard();
     shard.add("bob", "laptop");
-    fill(&mut shard, 1..=20);
+    fill_queue(&mut shard, 1..=20);
     assert_eq!(shard.ack("bob", 2, 20), Ok((20, false)));
-    let mut responses = (21..200).map(|position| shard.say("alice", "bob", item(position)));
+    let mut responses = (21..200).map(|position| shard.send_one("alice", "bob", item(position)));
     assert_eq!(responses.find_map(Result::err), Some(Code::SenderQuota));
     assert_eq!(shard.seqs("bob")[0], 21);
 }
 
 /// Two senders fill a queue of two entries, and the next message is rejected.
 #[test]
-fn a_queue_is_full_when_no_device_takes_anything() {
-    let mut shard = small();
+fn queue_fills_up_without_acks() {
+    let mut shard = small_shard();
     shard.limits.queue_entries_max = 2;
     for (from, response) in [
         ("alice", Ok(Status::Accepted)),
         ("carol", Ok(Status::Accepted)),
         ("bob", Err(Code::QueueFull)),
     ] {
-        assert_eq!(shard.say(from, "bob", item(1)), response);
+        assert_eq!(shard.send_one(from, "bob", item(1)), response);
     }
 }

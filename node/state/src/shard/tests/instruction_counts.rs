@@ -6,22 +6,22 @@ use roost_proto::storage::{Outcome, Send, SendItem, outcome};
 use roost_proto::v1::Status;
 
 use crate::testing::count_instructions;
-use crate::testing::harness::{Shard, ack, item, verdict};
+use crate::testing::harness::{Shard, ack, item, send_result};
 
 /// Each user sends a message to the next user, and acknowledges one.
 const USERS: usize = 256;
 
 #[test]
-fn sends_are_applied() {
-    let mut shard = crowd();
+fn apply_sends() {
+    let mut shard = populated_shard();
     let sends = sends(2);
     let outcomes = count_instructions(|| shard.apply(sends));
     assert!(outcomes.iter().all(is_accepted));
 }
 
 #[test]
-fn acks_are_applied() {
-    let mut shard = crowd();
+fn apply_acks() {
+    let mut shard = populated_shard();
     shard.apply(sends(2));
     let before = shard.outbox().len();
     let acks = acks(2);
@@ -30,14 +30,14 @@ fn acks_are_applied() {
 }
 
 /// Users that have each received a message before, so that no row is the first of its table.
-fn crowd() -> Shard {
+fn populated_shard() -> Shard {
     let mut shard = Shard::empty();
     for number in 0..USERS {
         shard.add(&user(number), "phone");
     }
     shard.apply(sends(1));
     shard.apply(acks(1));
-    shard.pump();
+    shard.relay_outbox();
     shard
 }
 
@@ -68,7 +68,9 @@ fn acks(seq: u64) -> Vec<Command> {
 
 fn is_accepted(outcome: &Outcome) -> bool {
     match &outcome.outcome {
-        Some(outcome::Outcome::Send(send)) => verdict(&send.responses[0]) == Ok(Status::Accepted),
+        Some(outcome::Outcome::Send(send)) => {
+            send_result(&send.responses[0]) == Ok(Status::Accepted)
+        }
         _ => false,
     }
 }

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use roost_proto::storage::{Limits, SendItem};
 use roost_proto::v1::{Code, Status};
 
-use crate::shard::queue::expiry::EXPIRY_POSTPONED_MS;
+use crate::shard::queue::expiry::EXPIRY_RETRY_DELAY_MS;
 use crate::testing::harness::DAY_MS;
 
-const AHEAD_MS: u64 = 5 * 60 * 1000;
+const CLOCK_SKEW_MAX_MS: u64 = 5 * 60 * 1000;
 
 /// How far numbers continue ahead after a recovery.
-const AHEAD: u64 = 1 << 32;
-const DEVICES_AHEAD: u32 = (1 << 16) + (1 << 12);
+const LEAP_DISTANCE: u64 = 1 << 32;
+const DEVICE_LEAP_DISTANCE: u32 = (1 << 16) + (1 << 12);
 
 #[derive(Clone, Default)]
 pub(crate) struct Model {
@@ -20,16 +20,16 @@ pub(crate) struct Model {
     first_day: u64,
     pub(crate) users: BTreeMap<String, User>,
     pub(crate) pairs: BTreeMap<(String, String, u32), PairModel>,
-    part_ids_max: u64,
-    uses: BTreeMap<(String, u32), Uses>,
+    segment_ids_max: u64,
+    usage: BTreeMap<(String, u32), UsageModel>,
     /// Every message ever accepted, apart from those that were lost.
-    pub(crate) messages: BTreeMap<EntryPlace, Message>,
+    pub(crate) messages: BTreeMap<EntryRef, Message>,
     /// How often the shard was recovered.
     recoveries: u32,
 }
 
 /// (recipient, incarnation, seq)
-pub(crate) type EntryPlace = (String, u64, u64);
+pub(crate) type EntryRef = (String, u64, u64);
 
 #[derive(Clone, Default)]
 pub(crate) struct User {
@@ -56,82 +56,89 @@ pub(crate) struct Device {
 
 #[derive(Clone, Default)]
 pub(crate) struct PairModel {
-    pub(crate) ids: BTreeMap<String, (u64, Result<EntryPlace, Code>)>,
-    pub(crate) chains: BTreeMap<u64, (u64, u64)>,
+    pub(crate) ids: BTreeMap<String, (u64, Result<EntryRef, Code>)>,
+    pub(crate) producers: BTreeMap<u64, (u64, u64)>,
 }
 
 impl PairModel {
     fn advance(&mut self, limits: &Limits, item: &SendItem, now_ms: u64) {
-        let full = self.chains.len() == limits.producers_max as usize;
-        if full && !self.chains.contains_key(&item.producer_id) {
+        let full = self.producers.len() == limits.producers_max as usize;
+        if full && !self.producers.contains_key(&item.producer_id) {
             let idle = self
-                .chains
+                .producers
                 .iter()
-                .min_by_key(|(chain, (_, used))| (*used, **chain));
+                .min_by_key(|(producer_id, (_, used))| (*used, **producer_id));
             let idle = *idle.unwrap().0;
-            self.chains.remove(&idle);
+            self.producers.remove(&idle);
         }
-        self.chains
+        self.producers
             .insert(item.producer_id, (item.position + 1, now_ms));
     }
 }
 
 /// The remembered ids of a sender device, counted in parts that are forgotten together.
 #[derive(Clone, Default)]
-struct Uses {
-    parts: Vec<IdPart>,
+struct UsageModel {
+    segments: Vec<SegmentModel>,
     next_number: u64,
-    forgotten_ms: u64,
+    evicted_ms: u64,
 }
 
 #[derive(Clone)]
-struct IdPart {
+struct SegmentModel {
     number: u64,
     day: u64,
     ids: u64,
     newest_ms: u64,
 }
 
-impl Uses {
-    fn remembers(&self, number: u64) -> bool {
-        self.parts.iter().any(|part| part.number == number)
+impl UsageModel {
+    fn has_segment(&self, number: u64) -> bool {
+        self.segments.iter().any(|segment| segment.number == number)
     }
 
     /// Forgets the oldest parts until there is room. False if the oldest part has a sending time in the future.
-    fn make_room(&mut self, limits: &Limits, now_ms: u64) -> bool {
-        while self.parts.iter().map(|part| part.ids).sum::<u64>() >= limits.sender_ids_max {
-            if self.parts[0].newest_ms > now_ms {
+    fn evict_oldest(&mut self, limits: &Limits, now_ms: u64) -> bool {
+        while self.segments.iter().map(|segment| segment.ids).sum::<u64>() >= limits.sender_ids_max
+        {
+            if self.segments[0].newest_ms > now_ms {
                 return false;
             }
-            let oldest = self.parts.remove(0);
-            self.forgotten_ms = self.forgotten_ms.max(oldest.newest_ms);
+            let oldest = self.segments.remove(0);
+            self.evicted_ms = self.evicted_ms.max(oldest.newest_ms);
         }
         true
     }
 
     /// Counts an id in the newest part, and no longer in the part `before`. Returns the newest part.
-    fn count(&mut self, ids_max: u64, now_ms: u64, made_ms: u64, before: Option<u64>) -> u64 {
-        let mut parts = self.parts.iter_mut();
-        if let Some(part) = parts.find(|part| Some(part.number) == before) {
-            part.ids -= 1;
+    fn record_id(
+        &mut self,
+        ids_max: u64,
+        now_ms: u64,
+        sent_at_ms: u64,
+        previous: Option<u64>,
+    ) -> u64 {
+        let mut segments = self.segments.iter_mut();
+        if let Some(segment) = segments.find(|segment| Some(segment.number) == previous) {
+            segment.ids -= 1;
         }
         let day = now_ms / DAY_MS;
-        if let Some(last) = self.parts.last_mut().filter(|last| last.day < day) {
-            last.newest_ms = (last.day + 1) * DAY_MS + AHEAD_MS;
+        if let Some(last) = self.segments.last_mut().filter(|last| last.day < day) {
+            last.newest_ms = (last.day + 1) * DAY_MS + CLOCK_SKEW_MAX_MS;
         }
-        let last = self.parts.last();
+        let last = self.segments.last();
         if last.is_none_or(|last| last.day < day || last.ids >= ids_max) {
             self.next_number += 1;
-            self.parts.push(IdPart {
+            self.segments.push(SegmentModel {
                 number: self.next_number,
                 day,
                 ids: 0,
                 newest_ms: 0,
             });
         }
-        let newest = self.parts.last_mut().unwrap();
+        let newest = self.segments.last_mut().unwrap();
         newest.ids += 1;
-        newest.newest_ms = newest.newest_ms.max(made_ms);
+        newest.newest_ms = newest.newest_ms.max(sent_at_ms);
         newest.number
     }
 }
@@ -153,9 +160,9 @@ pub(crate) struct Message {
 impl Model {
     pub(crate) fn advance_to(&mut self, now_ms: u64, limits: &Limits) {
         self.now_ms = now_ms;
-        let day = (now_ms - limits.dedup_window_ms - AHEAD_MS) / DAY_MS;
+        let day = (now_ms - limits.dedup_window_ms - CLOCK_SKEW_MAX_MS) / DAY_MS;
         self.first_day = self.first_day.max(day);
-        self.part_ids_max = (limits.sender_ids_max / 8).max(1);
+        self.segment_ids_max = (limits.sender_ids_max / 8).max(1);
     }
 
     /// All numbers continue ahead.
@@ -163,13 +170,13 @@ impl Model {
         self.recoveries += 1;
         for user in self.users.values_mut().filter(|user| !user.removed) {
             if user.done_seq == user.next_seq - 1 {
-                user.done_seq += AHEAD;
+                user.done_seq += LEAP_DISTANCE;
             }
             if user.acked_seq == user.next_seq - 1 {
-                user.acked_seq += AHEAD;
+                user.acked_seq += LEAP_DISTANCE;
             }
-            user.next_seq += AHEAD;
-            user.next_device += DEVICES_AHEAD;
+            user.next_seq += LEAP_DISTANCE;
+            user.next_device += DEVICE_LEAP_DISTANCE;
         }
     }
 
@@ -189,46 +196,47 @@ impl Model {
         let (now_ms, first_day) = (self.now_ms, self.first_day);
         let key = (to.to_owned(), from.to_owned(), device);
         let pair = self.pairs.entry(key).or_default();
-        let uses = self.uses.entry((from.to_owned(), device)).or_default();
-        uses.parts.retain(|part| part.day >= first_day);
-        pair.ids.retain(|_, (part, _)| uses.remembers(*part));
+        let usage = self.usage.entry((from.to_owned(), device)).or_default();
+        usage.segments.retain(|segment| segment.day >= first_day);
+        pair.ids
+            .retain(|_, (segment, _)| usage.has_segment(*segment));
         let window_ms = limits.dedup_window_ms;
-        pair.chains
+        pair.producers
             .retain(|_, (_, used_ms)| *used_ms + window_ms >= now_ms);
-        let is_its_turn = item.position
+        let is_next_position = item.position
             == pair
-                .chains
+                .producers
                 .get(&item.producer_id)
                 .map_or(1, |(next, _)| *next);
-        let known = pair.ids.get(&item.id).cloned();
-        if let Some((_, response)) = &known {
+        let existing = pair.ids.get(&item.id).cloned();
+        if let Some((_, response)) = &existing {
             // The message was rejected because the recipient had no account, and the account exists now.
-            let is_open = is_its_turn && exists && *response == Err(Code::NotFound);
-            if !is_open {
-                if is_its_turn {
+            let should_retry = is_next_position && exists && *response == Err(Code::NotFound);
+            if !should_retry {
+                if is_next_position {
                     pair.advance(limits, item, now_ms);
                 }
-                return response.clone().map(|place| self.status(&place));
+                return response.clone().map(|entry_ref| self.status(&entry_ref));
             }
         }
-        match pair.chains.get(&item.producer_id) {
+        match pair.producers.get(&item.producer_id) {
             Some((next, _)) if item.position < *next => return Err(Code::PositionTaken),
             Some((next, _)) if item.position > *next => return Err(Code::PositionGap),
             None if item.position > 1 => return Err(Code::UnknownProducer),
             _ => {}
         }
-        if item.sent_at_ms > now_ms + AHEAD_MS {
+        if item.sent_at_ms > now_ms + CLOCK_SKEW_MAX_MS {
             return Err(Code::ClockAhead);
         }
-        if !uses.make_room(limits, now_ms) {
+        if !usage.evict_oldest(limits, now_ms) {
             return Err(Code::Overloaded);
         }
-        let before = known.map(|(part, _)| part);
-        let part = uses.count(self.part_ids_max, now_ms, item.sent_at_ms, before);
+        let previous = existing.map(|(segment, _)| segment);
+        let segment = usage.record_id(self.segment_ids_max, now_ms, item.sent_at_ms, previous);
         pair.advance(limits, item, now_ms);
         let response = self.accept(limits, from, device, to, item);
         let key = (to.to_owned(), from.to_owned(), device);
-        let row = (part, response.clone());
+        let row = (segment, response.clone());
         let ids = &mut self.pairs.get_mut(&key).unwrap().ids;
         ids.insert(item.id.clone(), row);
         response.map(|_| Status::Accepted)
@@ -241,30 +249,33 @@ impl Model {
         device: u32,
         to: &str,
         item: &SendItem,
-    ) -> Result<EntryPlace, Code> {
+    ) -> Result<EntryRef, Code> {
         if item.rejection() != Code::Unspecified {
             return Err(item.rejection());
         }
         let now_ms = self.now_ms;
-        let kept_ms = self.first_day * DAY_MS + AHEAD_MS;
-        let forgotten_ms = self.uses[&(from.to_owned(), device)].forgotten_ms;
-        if item.sent_at_ms < kept_ms.max(now_ms - limits.dedup_window_ms)
-            || item.sent_at_ms <= forgotten_ms
+        let retained_from_ms = self.first_day * DAY_MS + CLOCK_SKEW_MAX_MS;
+        let evicted_ms = self.usage[&(from.to_owned(), device)].evicted_ms;
+        if item.sent_at_ms < retained_from_ms.max(now_ms - limits.dedup_window_ms)
+            || item.sent_at_ms <= evicted_ms
         {
             return Err(Code::IdTooOld);
         }
         let bytes = (item.body.len() + item.id.len() + from.len()) as u64;
         self.user(to).ok_or(Code::NotFound)?;
-        let (entries, held) = (self.users[to].queue.len() as u64, self.held_bytes(to));
-        let counted =
-            entries + 1 > limits.queue_entries_max / 8 || held + bytes > limits.queue_bytes_max / 8;
-        while let Some(code) = self.lack(limits, from, to, bytes).filter(|_| counted) {
+        let (entries, queued_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
+        let counted = entries + 1 > limits.queue_entries_max / 8
+            || queued_bytes + bytes > limits.queue_bytes_max / 8;
+        while let Some(code) = self
+            .capacity_error(limits, from, to, bytes)
+            .filter(|_| counted)
+        {
             if !self.evict(to) {
                 return Err(code);
             }
         }
         let user = self.user(to).ok_or(Code::NotFound)?;
-        let place = (to.to_owned(), user.incarnation, user.next_seq);
+        let entry_ref = (to.to_owned(), user.incarnation, user.next_seq);
         let expires_ms = now_ms + item.ttl_ms;
         user.queue.insert(user.next_seq);
         user.next_seq += 1;
@@ -280,17 +291,17 @@ impl Model {
             acked: false,
             expired: false,
         };
-        self.messages.insert(place.clone(), message);
-        Ok(place)
+        self.messages.insert(entry_ref.clone(), message);
+        Ok(entry_ref)
     }
 
     /// Why a queue has no room for `bytes` more bytes of a sender. `None` if there is room.
-    fn lack(&self, limits: &Limits, from: &str, to: &str, bytes: u64) -> Option<Code> {
-        let (entries, all_bytes) = (self.users[to].queue.len() as u64, self.held_bytes(to));
+    fn capacity_error(&self, limits: &Limits, from: &str, to: &str, bytes: u64) -> Option<Code> {
+        let (entries, all_bytes) = (self.users[to].queue.len() as u64, self.queued_bytes(to));
         if entries + 1 > limits.queue_entries_max || all_bytes + bytes > limits.queue_bytes_max {
             return Some(Code::QueueFull);
         }
-        let (own_entries, own_bytes) = self.held_by(to, from);
+        let (own_entries, own_bytes) = self.sender_share(to, from);
         let is_over = own_entries + 1 > limits.queue_entries_max - entries - 1
             || own_bytes + bytes > limits.queue_bytes_max - all_bytes - bytes;
         (own_entries > 0 && is_over).then_some(Code::SenderQuota)
@@ -298,7 +309,7 @@ impl Model {
 
     /// Removes the oldest entry that some device has acknowledged. False if there is none.
     fn evict(&mut self, name: &str) -> bool {
-        let first_unacked = self.unacked_from(name);
+        let first_unacked = self.first_unacked_seq(name);
         let incarnation = self.users[name].incarnation;
         let acked = |seq: &u64| self.messages[&(name.to_owned(), incarnation, *seq)].acked;
         let Some(oldest) = self.users[name].queue.iter().copied().find(acked) else {
@@ -316,33 +327,37 @@ impl Model {
     }
 
     /// A sender's share of a queue: number of entries, and bytes.
-    pub(crate) fn held_by(&self, name: &str, from: &str) -> (u64, u64) {
-        let own = self.held(name).filter(|m| m.counted && m.from == from);
+    pub(crate) fn sender_share(&self, name: &str, from: &str) -> (u64, u64) {
+        let own = self
+            .queued_messages(name)
+            .filter(|m| m.counted && m.from == from);
         own.fold((0, 0), |(entries, bytes), m| (entries + 1, bytes + m.bytes))
     }
 
-    fn held(&self, name: &str) -> impl Iterator<Item = &Message> {
-        let place = |user: &User, seq: &u64| (name.to_owned(), user.incarnation, *seq);
+    fn queued_messages(&self, name: &str) -> impl Iterator<Item = &Message> {
+        let entry_ref = |user: &User, seq: &u64| (name.to_owned(), user.incarnation, *seq);
         let users = self.users.get(name).into_iter();
         users.flat_map(move |user| {
             let seqs = user.queue.iter();
-            seqs.map(move |seq| &self.messages[&place(user, seq)])
+            seqs.map(move |seq| &self.messages[&entry_ref(user, seq)])
         })
     }
 
-    pub(crate) fn held_bytes(&self, name: &str) -> u64 {
-        self.held(name).map(|message| message.bytes).sum()
+    pub(crate) fn queued_bytes(&self, name: &str) -> u64 {
+        self.queued_messages(name)
+            .map(|message| message.bytes)
+            .sum()
     }
 
-    fn status(&self, place: &EntryPlace) -> Status {
-        let message = &self.messages[place];
-        let user = &self.users[&place.0];
+    fn status(&self, entry_ref: &EntryRef) -> Status {
+        let message = &self.messages[entry_ref];
+        let user = &self.users[&entry_ref.0];
         // A read mark beyond the delivered entries waits for these.
         let read = user.read.get(&message.from).copied().unwrap_or(0);
-        let read = read.min(self.unacked_from(&place.0) - 1);
+        let read = read.min(self.first_unacked_seq(&entry_ref.0) - 1);
         if message.expired {
             Status::Expired
-        } else if place.1 == user.incarnation && place.2 <= read {
+        } else if entry_ref.1 == user.incarnation && entry_ref.2 <= read {
             Status::Read
         } else if message.acked {
             Status::Delivered
@@ -360,21 +375,21 @@ impl Model {
     ) -> Result<u64, Code> {
         let user = self.user(name).ok_or(Code::Unauthenticated)?;
         let done_seq = user.done_seq;
-        let known = user.devices.iter_mut().find(|d| d.device == device);
-        let known = known.ok_or(Code::Unauthenticated)?;
+        let existing = user.devices.iter_mut().find(|d| d.device == device);
+        let existing = existing.ok_or(Code::Unauthenticated)?;
         if incarnation != user.incarnation || seq >= user.next_seq {
             return Err(Code::BadCursor);
         }
-        let before = known.cursor;
-        known.cursor = before.max(seq);
-        let after = known.cursor;
+        let before = existing.cursor;
+        existing.cursor = before.max(seq);
+        let after = existing.cursor;
         user.acked_seq = user.acked_seq.max(after);
         let acked: Vec<u64> = user.queue.range(before + 1..after + 1).copied().collect();
         for seq in acked {
-            let place = (name.to_owned(), incarnation, seq);
-            self.messages.get_mut(&place).unwrap().acked = true;
+            let entry_ref = (name.to_owned(), incarnation, seq);
+            self.messages.get_mut(&entry_ref).unwrap().acked = true;
         }
-        self.settle(name);
+        self.trim(name);
         Ok(after.max(done_seq).max(self.users[name].done_seq))
     }
 
@@ -387,12 +402,12 @@ impl Model {
         seq: u64,
     ) -> Result<(), Code> {
         let user = self.user(name).ok_or(Code::Unauthenticated)?;
-        let known = user.devices.iter().find(|d| d.device == device);
-        let known = known.ok_or(Code::Unauthenticated)?;
+        let existing = user.devices.iter().find(|d| d.device == device);
+        let existing = existing.ok_or(Code::Unauthenticated)?;
         if incarnation != user.incarnation {
             return Err(Code::BadCursor);
         }
-        if seq > known.cursor.max(user.done_seq) {
+        if seq > existing.cursor.max(user.done_seq) {
             return Err(Code::NotDelivered);
         }
         let mark = user.read.entry(from.to_owned()).or_default();
@@ -401,7 +416,7 @@ impl Model {
     }
 
     /// The first seq that no device has acknowledged and that is still there.
-    fn unacked_from(&self, name: &str) -> u64 {
+    fn first_unacked_seq(&self, name: &str) -> u64 {
         let Some(user) = self.users.get(name) else {
             return 1;
         };
@@ -422,16 +437,16 @@ impl Model {
             ..User::default()
         });
         if user.removed {
-            let first = u64::from(self.recoveries) * AHEAD;
+            let first = u64::from(self.recoveries) * LEAP_DISTANCE;
             *user = User {
                 incarnation: user.incarnation.max(first) + 1,
-                next_device: user.next_device.max(self.recoveries * DEVICES_AHEAD),
+                next_device: user.next_device.max(self.recoveries * DEVICE_LEAP_DISTANCE),
                 next_seq: 1,
                 ..User::default()
             };
         }
-        if let Some(known) = user.devices.iter().find(|known| known.name == device) {
-            return Ok((known.device, user.incarnation));
+        if let Some(existing) = user.devices.iter().find(|existing| existing.name == device) {
+            return Ok((existing.device, user.incarnation));
         }
         if user.devices.len() >= limits.devices_max as usize {
             return Err(Code::TooManyDevices);
@@ -453,9 +468,9 @@ impl Model {
     pub(crate) fn remove_device(&mut self, name: &str, device: &str) -> Result<(), Code> {
         let user = self.user(name).ok_or(Code::NotFound)?;
         let before = user.devices.len();
-        user.devices.retain(|known| known.name != device);
+        user.devices.retain(|existing| existing.name != device);
         if user.devices.len() < before {
-            self.settle(name);
+            self.trim(name);
         }
         Ok(())
     }
@@ -469,89 +484,94 @@ impl Model {
         user.devices.clear();
         user.read.clear();
         user.due_ms = None;
-        let (incarnation, gone) = (user.incarnation, std::mem::take(&mut user.queue));
+        let (incarnation, removed_seqs) = (user.incarnation, std::mem::take(&mut user.queue));
         user.done_seq = user.next_seq - 1;
-        for seq in gone {
-            self.go((name.to_owned(), incarnation, seq));
+        for seq in removed_seqs {
+            self.on_entry_removed((name.to_owned(), incarnation, seq));
         }
         Ok(())
     }
 
     pub(crate) fn expire(&mut self, name: &str) {
-        let (now_ms, told) = (self.now_ms, self.unacked_from(name));
+        let (now_ms, first_unacked) = (self.now_ms, self.first_unacked_seq(name));
         let Some(user) = self.users.get_mut(name).filter(|user| !user.removed) else {
             return;
         };
         if user.due_ms.is_none_or(|due_ms| due_ms > now_ms) {
             return;
         }
-        let (mut next_ms, mut gone) = (u64::MAX, Vec::new());
+        let (mut next_ms, mut removed_seqs) = (u64::MAX, Vec::new());
         for seq in user.queue.clone() {
-            let place = (name.to_owned(), user.incarnation, seq);
-            let message = &self.messages[&place];
+            let entry_ref = (name.to_owned(), user.incarnation, seq);
+            let message = &self.messages[&entry_ref];
             if message.expires_ms > now_ms {
                 next_ms = next_ms.min(message.expires_ms);
-            } else if message.acked && seq > told {
-                next_ms = next_ms.min(now_ms + EXPIRY_POSTPONED_MS);
+            } else if message.acked && seq > first_unacked {
+                next_ms = next_ms.min(now_ms + EXPIRY_RETRY_DELAY_MS);
             } else {
                 user.queue.remove(&seq);
-                gone.push(place);
+                removed_seqs.push(entry_ref);
             }
         }
         user.due_ms = Some(next_ms).filter(|_| !user.queue.is_empty());
-        if !gone.is_empty() {
+        if !removed_seqs.is_empty() {
             user.done_seq = match user.queue.first() {
                 Some(first) => user.done_seq.max(first - 1),
                 None => user.next_seq - 1,
             };
-            for place in gone {
-                self.go(place);
+            for entry_ref in removed_seqs {
+                self.on_entry_removed(entry_ref);
             }
-            self.settle(name);
+            self.trim(name);
         }
     }
 
     /// A message leaves its queue. If no device has acknowledged it, it is remembered as expired for a window that
     /// begins now, unless its id was used for another message since.
-    fn go(&mut self, place: EntryPlace) {
-        let message = self.messages.get_mut(&place).unwrap();
+    fn on_entry_removed(&mut self, entry_ref: EntryRef) {
+        let message = self.messages.get_mut(&entry_ref).unwrap();
         message.expired = !message.acked;
         if !message.expired {
             return;
         }
-        let key = (place.0.clone(), message.from.clone(), message.device);
+        let key = (entry_ref.0.clone(), message.from.clone(), message.device);
         let ids = &mut self.pairs.get_mut(&key).unwrap().ids;
-        let uses = self.uses.entry((message.from.clone(), message.device));
-        let uses = uses.or_default();
-        uses.parts.retain(|part| part.day >= self.first_day);
-        let known = ids
+        let usage = self.usage.entry((message.from.clone(), message.device));
+        let usage = usage.or_default();
+        usage
+            .segments
+            .retain(|segment| segment.day >= self.first_day);
+        let existing = ids
             .get(&message.id)
-            .filter(|(part, _)| uses.remembers(*part));
-        let replaced = |response| [Ok(place.clone()), Err(Code::IdTooOld)].contains(response);
-        if known.is_some_and(|(_, response)| !replaced(response)) {
+            .filter(|(segment, _)| usage.has_segment(*segment));
+        let replaced = |response| [Ok(entry_ref.clone()), Err(Code::IdTooOld)].contains(response);
+        if existing.is_some_and(|(_, response)| !replaced(response)) {
             return;
         }
-        let before = known.map(|(part, _)| *part);
-        let (now_ms, made_ms) = (self.now_ms, message.sent_at_ms);
-        let part = uses.count(self.part_ids_max, now_ms, made_ms, before);
-        ids.insert(message.id.clone(), (part, Ok(place)));
+        let previous = existing.map(|(segment, _)| *segment);
+        let (now_ms, sent_at_ms) = (self.now_ms, message.sent_at_ms);
+        let segment = usage.record_id(self.segment_ids_max, now_ms, sent_at_ms, previous);
+        ids.insert(message.id.clone(), (segment, Ok(entry_ref)));
     }
 
     /// Deletes entries that no device needs any more.
-    fn settle(&mut self, name: &str) {
+    fn trim(&mut self, name: &str) {
         let Some(user) = self.users.get_mut(name) else {
             return;
         };
         if let Some(slowest) = user.devices.iter().map(|device| device.cursor).min() {
             user.done_seq = user.done_seq.max(slowest);
         }
-        let kept = user.queue.split_off(&(user.done_seq + 1));
-        let (incarnation, gone) = (user.incarnation, std::mem::replace(&mut user.queue, kept));
+        let retained = user.queue.split_off(&(user.done_seq + 1));
+        let (incarnation, removed_seqs) = (
+            user.incarnation,
+            std::mem::replace(&mut user.queue, retained),
+        );
         if user.queue.is_empty() {
             user.due_ms = None;
         }
-        for seq in gone {
-            self.go((name.to_owned(), incarnation, seq));
+        for seq in removed_seqs {
+            self.on_entry_removed((name.to_owned(), incarnation, seq));
         }
     }
 }

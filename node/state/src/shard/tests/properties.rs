@@ -9,7 +9,7 @@ use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
 use roost_proto::v1::{Code, Kind, Receipt, Status};
 
-use super::model::{Device, EntryPlace, Model};
+use super::model::{Device, EntryRef, Model};
 use crate::shard::{Machine as _, Txn};
 use crate::storage::keys::{Home, Key};
 use crate::storage::memory::MemoryStore;
@@ -25,64 +25,72 @@ enum Operation {
         from: usize,
         device: u32,
         to: usize,
-        items: Vec<Draw>,
+        items: Vec<MessageSpec>,
     },
     Ack {
         user: usize,
         device: usize,
-        back: u64,
+        lag: u64,
         incarnation: bool,
         /// How many new rows the outbox has room for at that moment. `None` for no such limit.
-        room: Option<u64>,
+        outbox_space: Option<u64>,
     },
     Read {
         user: usize,
         device: usize,
         from: usize,
-        back: u64,
-        room: Option<u64>,
+        lag: u64,
+        outbox_space: Option<u64>,
     },
     ReceiptAck(usize, usize),
     Add(usize, usize),
     Remove(usize, usize),
     RemoveAccount(usize),
     Expire,
-    Pump,
+    RelayOutbox,
     Trim,
-    Pass(u64),
+    AdvanceTime(u64),
     Sweep,
     /// One replica falls behind here.
-    Keep,
+    Snapshot,
     /// The other replicas are lost, and the shard is recovered from this one.
     Recover,
 }
 
 /// A message to send, relative to what the model expects.
 #[derive(Clone, Debug)]
-struct Draw {
-    chain: u64,
+struct MessageSpec {
+    producer_id: u64,
     shift: i64,
     /// The index of an id that was used before. `None` for a new id.
-    again: Option<usize>,
+    reused_id: Option<usize>,
     ttl_steps: u64,
     body: usize,
     age_steps: i64,
 }
 
-fn draw() -> impl Strategy<Value = Draw> {
+fn message_spec() -> impl Strategy<Value = MessageSpec> {
     let shift = prop_oneof![12 => Just(0), 1 => Just(1), 1 => Just(-1)];
-    let again = prop_oneof![3 => Just(None), 1 => (0..40_usize).prop_map(Some)];
+    let reused_id = prop_oneof![3 => Just(None), 1 => (0..40_usize).prop_map(Some)];
     let age_steps = prop_oneof![12 => 0..4_i64, 1 => 0..60_000_i64, 1 => -60..0_i64];
-    (1..4_u64, shift, again, 1..12_u64, 0..30_usize, age_steps).prop_map(
-        |(chain, shift, again, ttl_steps, body, age_steps)| Draw {
-            chain,
-            shift,
-            again,
-            ttl_steps,
-            body,
-            age_steps,
-        },
+    (
+        1..4_u64,
+        shift,
+        reused_id,
+        1..12_u64,
+        0..30_usize,
+        age_steps,
     )
+        .prop_map(
+            |(producer_id, shift, reused_id, ttl_steps, body, age_steps)| MessageSpec {
+                producer_id,
+                shift,
+                reused_id,
+                ttl_steps,
+                body,
+                age_steps,
+            },
+        )
 }
 
 /// A random operation of the first `users` users, with the first `devices` devices of each. With fewer of them, more
@@ -90,27 +98,27 @@ fn draw() -> impl Strategy<Value = Draw> {
 fn op(users: usize, devices: usize) -> impl Strategy<Value = Operation> {
     let user = 0..users;
     let device = 0..devices;
-    let room = || prop::option::weighted(0.3, 0..3_u64);
-    let back = || prop_oneof![3 => Just(0), 1 => 0..4_u64];
+    let outbox_space = || prop::option::weighted(0.3, 0..3_u64);
+    let lag = || prop_oneof![3 => Just(0), 1 => 0..4_u64];
     prop_oneof![
-        12 => (user.clone(), 1..3_u32, user.clone(), prop::collection::vec(draw(), 1..5))
+        12 => (user.clone(), 1..3_u32, user.clone(), prop::collection::vec(message_spec(), 1..5))
             .prop_map(|(from, device, to, items)| Operation::Send { from, device, to, items }),
-        8 => (user.clone(), device.clone(), back(), prop::bool::weighted(0.05), room())
-            .prop_map(|(user, device, back, incarnation, room)| {
-                Operation::Ack { user, device, back, incarnation, room }
+        8 => (user.clone(), device.clone(), lag(), prop::bool::weighted(0.05), outbox_space())
+            .prop_map(|(user, device, lag, incarnation, outbox_space)| {
+                Operation::Ack { user, device, lag, incarnation, outbox_space }
             }),
-        4 => (user.clone(), device.clone(), user.clone(), back(), room())
-            .prop_map(|(user, device, from, back, room)| Operation::Read { user, device, from, back, room }),
+        4 => (user.clone(), device.clone(), user.clone(), lag(), outbox_space())
+            .prop_map(|(user, device, from, lag, outbox_space)| Operation::Read { user, device, from, lag, outbox_space }),
         3 => (user.clone(), device.clone()).prop_map(|(user, device)| Operation::ReceiptAck(user, device)),
         3 => (user.clone(), device.clone()).prop_map(|(user, device)| Operation::Add(user, device)),
         2 => (user.clone(), device).prop_map(|(user, device)| Operation::Remove(user, device)),
         1 => user.prop_map(Operation::RemoveAccount),
         4 => Just(Operation::Expire),
-        3 => Just(Operation::Pump),
+        3 => Just(Operation::RelayOutbox),
         1 => Just(Operation::Trim),
-        5 => prop_oneof![9 => 1..8_u64, 1 => Just(6 * 60 * 24 * 2)].prop_map(Operation::Pass),
+        5 => prop_oneof![9 => 1..8_u64, 1 => Just(6 * 60 * 24 * 2)].prop_map(Operation::AdvanceTime),
         1 => Just(Operation::Sweep),
-        1 => Just(Operation::Keep),
+        1 => Just(Operation::Snapshot),
         1 => Just(Operation::Recover),
     ]
 }
@@ -124,47 +132,47 @@ const STEP_MS: u64 = 10_000;
 const TRIMS_MAX: usize = 4;
 
 /// A shard, its model, the log of commands, and the receipts that the senders got.
-struct Trial {
+struct Fixture {
     shard: Shard,
     model: Model,
-    log: Vec<Proposed>,
+    log: Vec<Proposal>,
     ids: Vec<String>,
     /// (sender, peer, incarnation) -> ticks
-    told: Told,
+    receipts: ReceiptStates,
     /// What one replica has, if it is behind.
-    kept: Option<Kept>,
+    stale_replica: Option<StaleReplica>,
     /// The state with which the log begins, after a recovery.
     recovered: Option<MemoryStore>,
     /// The message that got each place, also those that were lost.
-    places: BTreeMap<EntryPlace, (String, u32, String)>,
+    assigned: BTreeMap<EntryRef, (String, u32, String)>,
     /// The places of lost messages.
-    lost: Vec<EntryPlace>,
+    lost: Vec<EntryRef>,
 }
 
-type Told = BTreeMap<(String, String, u64), Ticks>;
+type ReceiptStates = BTreeMap<(String, String, u64), ReceiptState>;
 
-struct Kept {
+struct StaleReplica {
     store: MemoryStore,
     model: Model,
-    told: Told,
+    receipts: ReceiptStates,
 }
 
 /// A command, with the time and the limits of its batch.
 #[derive(Clone, Debug)]
-struct Proposed {
+struct Proposal {
     time_ms: u64,
     limits: Limits,
     command: Command,
 }
 
 #[derive(Clone, Default)]
-struct Ticks {
+struct ReceiptState {
     delivered: u64,
     read: u64,
     expired: Vec<u64>,
 }
 
-impl Trial {
+impl Fixture {
     fn new() -> Self {
         let mut shard = Shard::empty();
         shard.limits = Limits {
@@ -176,83 +184,95 @@ impl Trial {
             devices_max: 3,
             ..shard.limits
         };
-        let mut trial = Self {
+        let mut fixture = Self {
             shard,
             model: Model::default(),
             log: Vec::new(),
             ids: Vec::new(),
-            told: BTreeMap::new(),
-            kept: None,
+            receipts: BTreeMap::new(),
+            stale_replica: None,
             recovered: None,
-            places: BTreeMap::new(),
+            assigned: BTreeMap::new(),
             lost: Vec::new(),
         };
-        trial.model.advance_to(NOON_MS, &trial.shard.limits);
+        fixture.model.advance_to(NOON_MS, &fixture.shard.limits);
         for user in 0..2 {
-            trial.run(&Operation::Add(user, 0));
+            fixture.run(&Operation::Add(user, 0));
         }
-        trial
+        fixture
     }
 
-    fn one(&mut self, command: Command) -> outcome::Outcome {
-        self.log.push(Proposed {
+    fn apply_one(&mut self, command: Command) -> outcome::Outcome {
+        self.log.push(Proposal {
             time_ms: self.shard.now_ms,
             limits: self.shard.limits,
             command: command.clone(),
         });
-        self.shard.one(command)
+        self.shard.apply_one(command)
     }
 
     /// Applies a command like a client: sends it again if it is rejected because the outbox has too little `room`.
-    fn until_taken(&mut self, command: Command, room: Option<u64>) -> outcome::Outcome {
+    fn apply_with_retry(
+        &mut self,
+        command: Command,
+        outbox_space: Option<u64>,
+    ) -> outcome::Outcome {
         let limits = self.shard.limits;
-        if let Some(room) = room {
-            self.shard.limits.outbox_rows_max = self.shard.outbox().len() as u64 + room;
+        if let Some(outbox_space) = outbox_space {
+            self.shard.limits.outbox_rows_max = self.shard.outbox().len() as u64 + outbox_space;
         }
-        let outcome = self.one(command.clone());
+        let outcome = self.apply_one(command.clone());
         self.shard.limits = limits;
         match outcome {
             outcome::Outcome::Rejected(error) if error.code() == Code::Overloaded => {
-                self.settle();
-                self.one(command)
+                self.drain();
+                self.apply_one(command)
             }
             outcome => outcome,
         }
     }
 
     /// Delivers the outbox rows and trims, until no user has anything left.
-    fn settle(&mut self) {
+    fn drain(&mut self) {
         for _ in 0..TRIMS_MAX {
-            self.carry();
+            self.forward();
             self.trim();
-            if self.is_settled() {
+            if self.is_trimmed() {
                 return;
             }
         }
         panic!("something is left with an empty outbox");
     }
 
-    fn is_settled(&self) -> bool {
-        self.shard.read().trims(None, 1).unwrap().is_empty()
+    fn is_trimmed(&self) -> bool {
+        self.shard
+            .reader()
+            .pending_trims(None, 1)
+            .unwrap()
+            .is_empty()
     }
 
     /// Trims all users, as the leader's chores do.
     fn trim(&mut self) {
-        for user in self.shard.read().trims(None, 9).unwrap() {
+        for user in self.shard.reader().pending_trims(None, 9).unwrap() {
             let user = user.to_string();
             let trim = Command::Trim(Trim { user });
-            let mut steps = (0..TRIMS_MAX).map(|_| self.one(trim.clone()));
+            let mut steps = (0..TRIMS_MAX).map(|_| self.apply_one(trim.clone()));
             let more = outcome::Outcome::Done(Done { more: true });
             assert!(steps.any(|outcome| outcome != more), "trimming never ends");
         }
     }
 
-    fn done(&mut self, command: Command) -> Result<(), Code> {
-        self.done_at(command, None)
+    fn execute(&mut self, command: Command) -> Result<(), Code> {
+        self.execute_with_space(command, None)
     }
 
-    fn done_at(&mut self, command: Command, room: Option<u64>) -> Result<(), Code> {
-        match self.until_taken(command, room) {
+    fn execute_with_space(
+        &mut self,
+        command: Command,
+        outbox_space: Option<u64>,
+    ) -> Result<(), Code> {
+        match self.apply_with_retry(command, outbox_space) {
             outcome::Outcome::Done(done) => {
                 assert!(!done.more);
                 Ok(())
@@ -266,12 +286,15 @@ impl Trial {
         let limits = self.shard.limits;
         // While deletions are left over, other operations may be rejected for now. So these deletions are finished
         // first.
-        let goes_on = matches!(
+        let runs_during_trim = matches!(
             op,
-            Operation::Ack { .. } | Operation::Read { .. } | Operation::Pump | Operation::Trim
+            Operation::Ack { .. }
+                | Operation::Read { .. }
+                | Operation::RelayOutbox
+                | Operation::Trim
         );
-        if !goes_on && !self.is_settled() {
-            self.settle();
+        if !runs_during_trim && !self.is_trimmed() {
+            self.drain();
         }
         match op {
             Operation::Send {
@@ -283,44 +306,44 @@ impl Trial {
             Operation::Ack {
                 user,
                 device,
-                back,
+                lag,
                 incarnation,
-                room,
-            } => self.ack(USERS[*user], *device, *back, *incarnation, *room),
+                outbox_space,
+            } => self.ack(USERS[*user], *device, *lag, *incarnation, *outbox_space),
             Operation::Read {
                 user,
                 device,
                 from,
-                back,
-                room,
-            } => self.read(USERS[*user], *device, USERS[*from], *back, *room),
+                lag,
+                outbox_space,
+            } => self.read(USERS[*user], *device, USERS[*from], *lag, *outbox_space),
             Operation::ReceiptAck(user, device) => self.ack_receipts(USERS[*user], *device),
             Operation::Add(user, device) => self.add(USERS[*user], DEVICES[*device]),
             Operation::Remove(user, device) => {
                 let (user, device) = (USERS[*user], DEVICES[*device]);
                 let expected = self.model.remove_device(user, device);
-                assert_eq!(self.done(remove_device(user, device)), expected);
+                assert_eq!(self.execute(remove_device(user, device)), expected);
             }
             Operation::RemoveAccount(user) => {
                 let expected = self.model.remove_account(USERS[*user]);
-                assert_eq!(self.done(remove_account(USERS[*user])), expected);
+                assert_eq!(self.execute(remove_account(USERS[*user])), expected);
             }
             Operation::Expire => self.expire(),
-            Operation::Pump => self.pump(),
+            Operation::RelayOutbox => self.relay_and_check(),
             Operation::Trim => self.trim(),
-            Operation::Pass(steps) => {
+            Operation::AdvanceTime(steps) => {
                 self.shard.now_ms += steps * STEP_MS;
                 self.model.advance_to(self.shard.now_ms, &limits);
             }
             Operation::Sweep => {
                 let more = outcome::Outcome::Done(Done { more: true });
-                while self.one(Command::SweepIds(SweepIds {})) == more {}
+                while self.apply_one(Command::SweepIds(SweepIds {})) == more {}
             }
-            Operation::Keep => {
-                self.kept = Some(Kept {
-                    store: self.shard.copy(),
+            Operation::Snapshot => {
+                self.stale_replica = Some(StaleReplica {
+                    store: self.shard.snapshot(),
                     model: self.model.clone(),
-                    told: self.told.clone(),
+                    receipts: self.receipts.clone(),
                 });
             }
             Operation::Recover => self.recover(),
@@ -329,25 +352,25 @@ impl Trial {
 
     /// Continues with the replica that is behind. Phones remember what they had acknowledged, and say so.
     fn recover(&mut self) {
-        let Some(kept) = self.kept.take() else {
+        let Some(stale_replica) = self.stale_replica.take() else {
             return;
         };
-        let before = self.shard.read().applied().unwrap();
-        let heads = self.shard.read().outbox_heads().unwrap();
-        let lost = std::mem::replace(&mut self.model, kept.model);
+        let before = self.shard.reader().applied().unwrap();
+        let heads = self.shard.reader().outbox_heads().unwrap();
+        let lost = std::mem::replace(&mut self.model, stale_replica.model);
         let messages = lost.messages.keys();
-        let gone = messages.filter(|place| !self.model.messages.contains_key(*place));
-        self.lost.extend(gone.cloned());
-        self.told = kept.told;
-        self.shard.continue_from(kept.store);
+        let lost_refs = messages.filter(|entry_ref| !self.model.messages.contains_key(*entry_ref));
+        self.lost.extend(lost_refs.cloned());
+        self.receipts = stale_replica.receipts;
+        self.shard.recover_from(stale_replica.store);
         self.model.renumber();
         self.model.advance_to(self.shard.now_ms, &self.shard.limits);
-        self.recovered = Some(self.shard.copy());
+        self.recovered = Some(self.shard.snapshot());
         self.log.clear();
 
-        assert!(self.shard.read().applied().unwrap().next_job >= before.next_job);
+        assert!(self.shard.reader().applied().unwrap().next_job >= before.next_job);
         for (outbox, head) in heads {
-            let now = self.shard.read().outbox_head(outbox).unwrap();
+            let now = self.shard.reader().outbox_head(outbox).unwrap();
             assert!(now.next_number >= head.next_number, "outbox {outbox}");
         }
         for (name, lost) in lost.users.iter().filter(|(_, user)| !user.removed) {
@@ -356,8 +379,12 @@ impl Trial {
             };
             assert!(user.next_device >= lost.next_device);
             let (incarnation, devices) = (user.incarnation, user.devices.clone());
-            let known = |device: &&Device| devices.iter().any(|left| left.device == device.device);
-            for device in lost.devices.iter().filter(known) {
+            let survived = |device: &&Device| {
+                devices
+                    .iter()
+                    .any(|survivor| survivor.device == device.device)
+            };
+            for device in lost.devices.iter().filter(survived) {
                 if lost.incarnation == incarnation {
                     self.ack_up_to(name, device.device, incarnation, device.cursor, None);
                 }
@@ -365,15 +392,22 @@ impl Trial {
         }
     }
 
-    fn ack(&mut self, user: &str, device: usize, back: u64, incarnation: bool, room: Option<u64>) {
-        let (device, next_seq, real) = self.cursor(user, device);
-        let incarnation = real + u64::from(incarnation);
+    fn ack(
+        &mut self,
+        user: &str,
+        device: usize,
+        lag: u64,
+        incarnation: bool,
+        outbox_space: Option<u64>,
+    ) {
+        let (device, next_seq, current_incarnation) = self.cursor(user, device);
+        let incarnation = current_incarnation + u64::from(incarnation);
         self.ack_up_to(
             user,
             device,
             incarnation,
-            next_seq.saturating_sub(back),
-            room,
+            next_seq.saturating_sub(lag),
+            outbox_space,
         );
     }
 
@@ -383,10 +417,11 @@ impl Trial {
         device: u32,
         incarnation: u64,
         seq: u64,
-        room: Option<u64>,
+        outbox_space: Option<u64>,
     ) {
         let expected = self.model.ack(user, device, incarnation, seq);
-        let got = match self.until_taken(ack(user, device, incarnation, seq), room) {
+        let actual = match self.apply_with_retry(ack(user, device, incarnation, seq), outbox_space)
+        {
             outcome::Outcome::Ack(ack) => {
                 assert!(!ack.more);
                 Ok(ack.cursor.unwrap().seq)
@@ -394,12 +429,12 @@ impl Trial {
             outcome::Outcome::Rejected(error) => Err(error.code()),
             other => panic!("not an ack's outcome: {other:?}"),
         };
-        assert_eq!(got, expected, "ack of {seq} by {user}/{device}");
+        assert_eq!(actual, expected, "ack of {seq} by {user}/{device}");
     }
 
-    fn read(&mut self, user: &str, device: usize, from: &str, back: u64, room: Option<u64>) {
+    fn read(&mut self, user: &str, device: usize, from: &str, lag: u64, outbox_space: Option<u64>) {
         let (device, next_seq, incarnation) = self.cursor(user, device);
-        let seq = next_seq.saturating_sub(back);
+        let seq = next_seq.saturating_sub(lag);
         let expected = self.model.read(user, device, from, incarnation, seq);
         let read = Read {
             user: user.into(),
@@ -408,59 +443,65 @@ impl Trial {
             up_to: Some(roost_proto::v1::Cursor { incarnation, seq }),
             ..Read::default()
         };
-        assert_eq!(self.done_at(Command::Read(read), room), expected);
+        assert_eq!(
+            self.execute_with_space(Command::Read(read), outbox_space),
+            expected
+        );
     }
 
     fn ack_receipts(&mut self, user: &str, device: usize) {
         let (device, ..) = self.cursor(user, device);
-        let row = self.shard.read().user(user).unwrap().unwrap_or_default();
-        let known = row.devices.iter().any(|known| known.device == device);
+        let row = self.shard.reader().user(user).unwrap().unwrap_or_default();
+        let device_exists = row
+            .devices
+            .iter()
+            .any(|device_exists| device_exists.device == device);
         let revision = row.next_revision.saturating_sub(1);
-        let done = self.done(receipt_ack(user, device, revision));
-        assert_eq!(done.is_ok(), known);
+        let done = self.execute(receipt_ack(user, device, revision));
+        assert_eq!(done.is_ok(), device_exists);
     }
 
     fn add(&mut self, user: &str, device: &str) {
         let expected = self.model.add_device(&self.shard.limits, user, device);
-        let got = match self.one(add(user, device)) {
+        let actual = match self.apply_one(add(user, device)) {
             outcome::Outcome::Device(added) => Ok((added.device, added.incarnation)),
             outcome::Outcome::Rejected(error) => Err(error.code()),
             other => panic!("not a device's outcome: {other:?}"),
         };
-        assert_eq!(got, expected);
+        assert_eq!(actual, expected);
     }
 
     fn expire(&mut self) {
         let now_ms = self.shard.now_ms;
-        let due = self.shard.read().due_expiries(now_ms, 9).unwrap();
+        let due = self.shard.reader().due_expiries(now_ms, 9).unwrap();
         let due: Vec<_> = due.iter().map(|user| user.as_str()).collect();
         USERS.iter().for_each(|user| self.model.expire(user));
-        assert_eq!(self.done(expire(&due)), Ok(()));
+        assert_eq!(self.execute(expire(&due)), Ok(()));
     }
 
-    fn send(&mut self, from: &str, device: u32, to: &str, draws: &[Draw]) {
+    fn send(&mut self, from: &str, device: u32, to: &str, specs: &[MessageSpec]) {
         let mut items = Vec::new();
         let mut expected = Vec::new();
-        for draw in draws {
+        for spec in specs {
             let key = (to.to_owned(), from.to_owned(), device);
-            let chains = self.model.pairs.get(&key).map(|pair| &pair.chains);
-            let next = chains.and_then(|chains| chains.get(&draw.chain));
+            let producers = self.model.pairs.get(&key).map(|pair| &pair.producers);
+            let next = producers.and_then(|producers| producers.get(&spec.producer_id));
             let position = next.map_or(1, |(next, _)| *next);
-            let id = match draw.again.filter(|_| !self.ids.is_empty()) {
+            let id = match spec.reused_id.filter(|_| !self.ids.is_empty()) {
                 Some(n) => self.ids[n % self.ids.len()].clone(),
                 None => format!("id{}", self.ids.len()),
             };
             self.ids.push(id.clone());
-            let age_ms = draw.age_steps * STEP_MS as i64;
+            let age_ms = spec.age_steps * STEP_MS as i64;
             let item = SendItem {
                 id,
-                producer_id: draw.chain,
-                position: position.saturating_add_signed(draw.shift).max(1),
+                producer_id: spec.producer_id,
+                position: position.saturating_add_signed(spec.shift).max(1),
                 kind: Kind::Data.into(),
-                body: Bytes::from(vec![7; draw.body]),
+                body: Bytes::from(vec![7; spec.body]),
                 sent_at_ms: self.shard.now_ms.saturating_add_signed(-age_ms),
-                ttl_ms: draw.ttl_steps * STEP_MS,
-                rejection: match draw.body {
+                ttl_ms: spec.ttl_steps * STEP_MS,
+                rejection: match spec.body {
                     // The session finds this, because it checks the size of bodies.
                     0 => Code::TooLarge.into(),
                     _ => Code::Unspecified.into(),
@@ -478,16 +519,16 @@ impl Trial {
             items,
             ..Send::default()
         };
-        let outcome::Outcome::Send(outcome) = self.one(Command::Send(send.clone())) else {
+        let outcome::Outcome::Send(outcome) = self.apply_one(Command::Send(send.clone())) else {
             panic!("not a send's outcome");
         };
-        let got: Vec<_> = outcome.responses.iter().map(verdict).collect();
-        assert_eq!(got, expected, "{send:?}");
+        let actual: Vec<_> = outcome.responses.iter().map(send_result).collect();
+        assert_eq!(actual, expected, "{send:?}");
         for response in outcome.responses {
-            if let Some(place) = response.message_ref {
-                let place = (to.to_owned(), place.incarnation, place.seq);
+            if let Some(entry_ref) = response.message_ref {
+                let entry_ref = (to.to_owned(), entry_ref.incarnation, entry_ref.seq);
                 let message = (from.to_owned(), device, response.id);
-                let first = self.places.entry(place).or_insert(message.clone());
+                let first = self.assigned.entry(entry_ref).or_insert(message.clone());
                 assert_eq!(*first, message, "a place is given twice");
             }
         }
@@ -502,15 +543,15 @@ impl Trial {
         (device, user.next_seq - 1, user.incarnation)
     }
 
-    fn pump(&mut self) {
-        self.carry();
-        if self.is_settled() && self.shard.outbox().is_empty() {
-            self.check_ticks();
+    fn relay_and_check(&mut self) {
+        self.forward();
+        if self.is_trimmed() && self.shard.outbox().is_empty() {
+            self.check_receipts();
         }
     }
 
     /// Delivers the outbox rows, and records the receipts as a client would.
-    fn carry(&mut self) {
+    fn forward(&mut self) {
         let items = self.shard.outbox();
         let Some(number) = items.last().map(|(number, _)| *number) else {
             return;
@@ -520,15 +561,15 @@ impl Trial {
         let dropped = items.iter().filter(|(_, item)| !existing(&item.to)).count();
         for (_, item) in &items {
             let receipt = receipt(item.clone());
-            tick(&mut self.told, &item.to, &receipt);
-            let is_covered = |(peer, incarnation, seq): &&EntryPlace| {
+            record_receipt(&mut self.receipts, &item.to, &receipt);
+            let is_covered = |(peer, incarnation, seq): &&EntryRef| {
                 let of_peer = (peer, *incarnation) == (&receipt.peer, receipt.incarnation);
                 of_peer && *seq <= receipt.up_to_seq
             };
             for (.., seq) in self.lost.iter().filter(is_covered) {
                 let mut lost = receipt.lost.iter();
-                let is_named = lost.any(|range| (range.first..=range.last).contains(seq));
-                assert!(is_named, "the lost message {seq} is told as delivered");
+                let is_listed = lost.any(|range| (range.first..=range.last).contains(seq));
+                assert!(is_listed, "the lost message {seq} is told as delivered");
             }
         }
         let items = items.into_iter().map(|(number, item)| InboundItem {
@@ -540,7 +581,8 @@ impl Trial {
             items: items.collect(),
         };
         for dropped in [dropped as u64, 0] {
-            let outcome::Outcome::Inbound(outcome) = self.one(Command::Inbound(inbound.clone()))
+            let outcome::Outcome::Inbound(outcome) =
+                self.apply_one(Command::Inbound(inbound.clone()))
             else {
                 panic!("not an inbound's outcome");
             };
@@ -551,34 +593,34 @@ impl Trial {
             destination,
             number,
         };
-        assert_eq!(self.done(Command::OutboxTrim(trim)), Ok(()));
+        assert_eq!(self.execute(Command::OutboxTrim(trim)), Ok(()));
         assert_eq!(self.shard.outbox(), []);
     }
 
     /// Checks that senders have been told everything that they should know by now, and nothing else.
-    fn check_ticks(&self) {
+    fn check_receipts(&self) {
         for ((to, incarnation, seq), message) in &self.model.messages {
             let key = (message.from.clone(), to.clone(), *incarnation);
             let (mut delivered, mut expired) = (false, false);
-            if let Some(ticks) = self.told.get(&key) {
-                expired = ticks.expired.contains(seq);
-                let is_covered = *seq <= ticks.delivered.max(ticks.read);
+            if let Some(state) = self.receipts.get(&key) {
+                expired = state.expired.contains(seq);
+                let is_covered = *seq <= state.delivered.max(state.read);
                 delivered = !expired && is_covered;
             }
-            let place = (to, incarnation, seq);
-            assert_eq!(expired, message.expired, "expired: {place:?}");
-            assert_eq!(delivered, message.acked, "delivered: {place:?}");
+            let entry_ref = (to, incarnation, seq);
+            assert_eq!(expired, message.expired, "expired: {entry_ref:?}");
+            assert_eq!(delivered, message.acked, "delivered: {entry_ref:?}");
         }
     }
 
     /// Checks that the state is the same as the model's, and that the rows are consistent.
     fn check_state(&self) {
-        if !self.is_settled() {
+        if !self.is_trimmed() {
             return;
         }
         for (name, expected) in &self.model.users {
             if expected.removed {
-                assert_eq!(self.shard.read().user(name).unwrap(), None);
+                assert_eq!(self.shard.reader().user(name).unwrap(), None);
                 continue;
             }
             let user = self.shard.user(name);
@@ -587,13 +629,13 @@ impl Trial {
             let queue: Vec<u64> = expected.queue.iter().copied().collect();
             assert_eq!(self.shard.seqs(name), queue, "{name}");
             assert_eq!(user.entries, queue.len() as u64);
-            assert_eq!(user.bytes, self.model.held_bytes(name));
+            assert_eq!(user.bytes, self.model.queued_bytes(name));
             assert_eq!(user.done_seq, expected.done_seq, "{name}");
             assert_eq!(user.trimmed_seq, expected.done_seq, "{name}");
             assert_eq!(user.reported_seq, user.delivered_seq);
             assert_eq!(user.next_seq, expected.next_seq);
             assert!(!user.trimming);
-            let slice = self.shard.read().entries(name, 1, 99, u64::MAX).unwrap();
+            let slice = self.shard.reader().entries(name, 1, 99, u64::MAX).unwrap();
             let skipped = slice
                 .skipped
                 .iter()
@@ -620,7 +662,7 @@ impl Trial {
         let (mut entries, mut bytes, mut accounts, mut outbox) = (0, 0, 0, 0);
         let mut shares = 0;
         let rows: BTreeMap<Bytes, Bytes> = self.shard.rows().into_iter().collect();
-        let there = |key: Key<'_>| rows.contains_key(&key.encode());
+        let exists = |key: Key<'_>| rows.contains_key(&key.encode());
         for (key, row) in &rows {
             let parsed = Key::decode(Column::State, key).unwrap();
             match parsed {
@@ -628,7 +670,7 @@ impl Trial {
                     let entry: Entry = value::decode("entry", key, row.clone()).unwrap();
                     let user = self.shard.user(name);
                     assert!((user.trimmed_seq + 1..user.next_seq).contains(&seq));
-                    assert!(there(Key::Expiry(HOME, user.expiry_due_ms, name)));
+                    assert!(exists(Key::Expiry(HOME, user.expiry_due_ms, name)));
                     assert!(
                         user.expiry_due_ms <= entry.expires_ms.max(self.shard.now_ms + STEP_MS)
                     );
@@ -647,16 +689,16 @@ impl Trial {
                 }
                 Key::Outbox(_, _, number) => {
                     outbox += 1;
-                    let head = self.shard.read().outbox_heads().unwrap()[0].1;
+                    let head = self.shard.reader().outbox_heads().unwrap()[0].1;
                     assert!((head.trimmed_number + 1..head.next_number).contains(&number));
                 }
                 Key::OutboxIndex(_, destination, ..) => {
                     let number: Number = value::decode("index", key, row.clone()).unwrap();
-                    assert!(there(Key::Outbox(HOME, destination, number.number)));
+                    assert!(exists(Key::Outbox(HOME, destination, number.number)));
                 }
                 Key::ReceiptIndex(_, name, ..) => {
                     let number: Number = value::decode("index", key, row.clone()).unwrap();
-                    assert!(there(Key::Receipt(HOME, name, number.number)));
+                    assert!(exists(Key::Receipt(HOME, name, number.number)));
                 }
                 Key::Receipt(_, name, _) | Key::ReadMark(_, name, _) => {
                     assert!(!self.shard.user(name).removed);
@@ -667,42 +709,46 @@ impl Trial {
                     let secret = &self.shard.machine.secret;
                     let from = USERS.iter().find(|user| secret.user_hash(user) == from);
                     let from = from.unwrap();
-                    let held = self.model.held_by(name, from);
-                    assert_eq!((share.entries, share.bytes), held);
+                    let expected_share = self.model.sender_share(name, from);
+                    assert_eq!((share.entries, share.bytes), expected_share);
                     shares += 1;
                 }
                 _ => {}
             }
         }
         let pairs = USERS.iter().flat_map(|name| USERS.map(|from| (name, from)));
-        let held = pairs.filter(|(name, from)| self.model.held_by(name, from) != (0, 0));
-        assert_eq!(shares, held.count());
-        let sums = self.shard.read().applied().unwrap();
-        assert_eq!((sums.queued_entries, sums.queued_bytes), (entries, bytes));
-        assert_eq!(sums.accounts, accounts);
-        let heads = self.shard.read().outbox_heads().unwrap();
+        let expected_share =
+            pairs.filter(|(name, from)| self.model.sender_share(name, from) != (0, 0));
+        assert_eq!(shares, expected_share.count());
+        let applied = self.shard.reader().applied().unwrap();
+        assert_eq!(
+            (applied.queued_entries, applied.queued_bytes),
+            (entries, bytes)
+        );
+        assert_eq!(applied.accounts, accounts);
+        let heads = self.shard.reader().outbox_heads().unwrap();
         assert_eq!(heads.first().map_or(0, |(_, head)| head.rows), outbox);
     }
 }
 
 /// Records a receipt as a client would. Checks that ticks never go back, and that *expired* never comes after a
 /// watermark that covers it.
-fn tick(told: &mut Told, to: &str, receipt: &Receipt) {
+fn record_receipt(receipts: &mut ReceiptStates, to: &str, receipt: &Receipt) {
     let key = (to.to_owned(), receipt.peer.clone(), receipt.incarnation);
-    let ticks = told.entry(key).or_default();
+    let state = receipts.entry(key).or_default();
     match receipt.status() {
         Status::Delivered => {
-            assert!(receipt.up_to_seq > ticks.delivered);
-            ticks.delivered = receipt.up_to_seq;
+            assert!(receipt.up_to_seq > state.delivered);
+            state.delivered = receipt.up_to_seq;
         }
         Status::Read => {
-            assert!(receipt.up_to_seq > ticks.read);
-            ticks.read = receipt.up_to_seq;
+            assert!(receipt.up_to_seq > state.read);
+            state.read = receipt.up_to_seq;
         }
         Status::Expired => {
             for range in &receipt.ranges {
-                assert!(range.first > ticks.delivered.max(ticks.read));
-                ticks.expired.extend(range.first..=range.last);
+                assert!(range.first > state.delivered.max(state.read));
+                state.expired.extend(range.first..=range.last);
             }
         }
         other => panic!("no receipt: {other:?}"),
@@ -711,7 +757,7 @@ fn tick(told: &mut Told, to: &str, receipt: &Receipt) {
 
 /// Applies a log to a state, in batches of these sizes. Like a follower, it applies three batches at once. It restarts after
 /// each three.
-fn replay(log: &[Proposed], sizes: &[usize], mut store: MemoryStore, home: Home) -> u128 {
+fn replay(log: &[Proposal], sizes: &[usize], mut store: MemoryStore, home: Home) -> u128 {
     let shard = Shard::empty();
     let mut sizes = sizes.iter().copied().cycle();
     let mut rest = log;
@@ -732,10 +778,10 @@ fn replay(log: &[Proposed], sizes: &[usize], mut store: MemoryStore, home: Home)
 }
 
 /// The next commands with the same time and limits, at most `size`.
-fn next_batch(rest: &mut &[Proposed], size: usize) -> Option<Batch> {
+fn next_batch(rest: &mut &[Proposal], size: usize) -> Option<Batch> {
     let first = rest.first()?;
     let (time_ms, limits) = (first.time_ms, first.limits);
-    let is_same = |next: &&Proposed| next.time_ms == time_ms && next.limits == limits;
+    let is_same = |next: &&Proposal| next.time_ms == time_ms && next.limits == limits;
     let same = rest.iter().take_while(is_same).count();
     let (now, later) = rest.split_at(same.min(size));
     *rest = later;
@@ -757,27 +803,27 @@ proptest! {
     /// After every command, outcome and state are the same as the model's. Replicas that get the same log in other
     /// batches, and store it under other keys, end with the same rows. A full outbox loses nothing, and trimming ends.
     #[test]
-    fn a_shard_does_what_the_model_does(
+    fn shard_matches_model(
         ops in prop_oneof![
             prop::collection::vec(op(USERS.len(), DEVICES.len()), 1..120),
             prop::collection::vec(op(1, 2), 1..120),
         ],
         sizes in prop::collection::vec(1..9_usize, 1..5),
     ) {
-        let mut trial = Trial::new();
+        let mut fixture = Fixture::new();
         for op in &ops {
-            trial.run(op);
-            trial.check_state();
+            fixture.run(op);
+            fixture.check_state();
         }
-        trial.settle();
-        trial.pump();
-        let digest = trial.shard.read().digest().unwrap();
+        fixture.drain();
+        fixture.relay_and_check();
+        let digest = fixture.shard.reader().digest().unwrap();
         let home = Home { replica: ReplicaId(8), generation: 3 };
-        let (first, home) = match trial.recovered {
+        let (first, home) = match fixture.recovered {
             Some(first) => (first, HOME),
             None => (MemoryStore::new(), home),
         };
-        prop_assert_eq!(replay(&trial.log, &sizes, first, home), digest);
-        prop_assert_eq!(trial.shard.machine.shard, ShardId(0));
+        prop_assert_eq!(replay(&fixture.log, &sizes, first, home), digest);
+        prop_assert_eq!(fixture.shard.machine.shard, ShardId(0));
     }
 }

@@ -27,40 +27,45 @@ fn retract(topic: &str, item: &str) -> Command {
 
 /// The ids of a topic's items, the oldest first.
 fn items(shard: &Shard, topic: &str) -> Vec<String> {
-    let items = shard.read().items("bob", topic).unwrap();
+    let items = shard.reader().items("bob", topic).unwrap();
     items.into_iter().map(|(id, _)| id).collect()
 }
 
 #[test]
-fn a_topic_keeps_its_newest_items() {
+fn topic_retains_newest_items() {
     let mut shard = Shard::new();
-    let two = TopicOptions {
+    let keep_two = TopicOptions {
         access: Access::Owner.into(),
         items_max: 2,
         is_quiet: true,
     };
     let first = Publish {
-        options: Some(two),
+        options: Some(keep_two),
         ..publish("rooms", "c", "1")
     };
-    let again = publish("rooms", "c", "2");
+    let republish = publish("rooms", "c", "2");
     let others = ["b", "a"].map(|item| publish("rooms", item, "3"));
     for publish in [first, publish("keys", "k", "4")].into_iter().chain(others) {
-        assert_eq!(shard.done(Command::Publish(publish)), Ok(false));
+        assert_eq!(shard.execute(Command::Publish(publish)), Ok(false));
     }
     assert_eq!(items(&shard, "rooms"), ["b", "a"]);
-    shard.done(Command::Publish(again)).unwrap();
+    shard.execute(Command::Publish(republish)).unwrap();
     assert_eq!(items(&shard, "rooms"), ["a", "c"]);
-    let options = shard.read().topic("bob", "rooms").unwrap().unwrap().options;
-    assert_eq!(options, Some(two), "the options stay");
-    assert_eq!(shard.read().topics("bob").unwrap(), ["keys", "rooms"]);
+    let options = shard
+        .reader()
+        .topic("bob", "rooms")
+        .unwrap()
+        .unwrap()
+        .options;
+    assert_eq!(options, Some(keep_two), "the options stay");
+    assert_eq!(shard.reader().topics("bob").unwrap(), ["keys", "rooms"]);
     assert_eq!(items(&shard, "keys"), ["k"]);
 }
 
 #[test]
 fn retracted_items_free_their_bytes() {
     let mut shard = Shard::new();
-    let empty = shard.read().account("bob").unwrap();
+    let empty = shard.reader().account("bob").unwrap();
     for item in ["a", "b"] {
         let publish = Publish {
             options: Some(TopicOptions {
@@ -69,31 +74,35 @@ fn retracted_items_free_their_bytes() {
             }),
             ..publish("keys", item, "secret")
         };
-        shard.done(Command::Publish(publish)).unwrap();
+        shard.execute(Command::Publish(publish)).unwrap();
     }
-    assert_eq!(shard.read().account("bob").unwrap().published_bytes, 14);
-    for (item, left) in [("a", vec!["b"]), ("unknown", vec!["b"]), ("", vec![])] {
-        assert_eq!(shard.done(retract("keys", item)), Ok(false));
-        assert_eq!(items(&shard, "keys"), left);
+    assert_eq!(shard.reader().account("bob").unwrap().published_bytes, 14);
+    for (item, remaining) in [("a", vec!["b"]), ("unknown", vec!["b"]), ("", vec![])] {
+        assert_eq!(shard.execute(retract("keys", item)), Ok(false));
+        assert_eq!(items(&shard, "keys"), remaining);
     }
-    assert_eq!(shard.done(retract("keys", "")), Ok(false));
-    assert_eq!(shard.read().topic("bob", "keys").unwrap(), None);
-    assert_eq!(shard.read().account("bob").unwrap(), empty);
+    assert_eq!(shard.execute(retract("keys", "")), Ok(false));
+    assert_eq!(shard.reader().topic("bob", "keys").unwrap(), None);
+    assert_eq!(shard.reader().account("bob").unwrap(), empty);
 }
 
 #[test]
-fn an_account_has_bounded_room() {
+fn enforces_byte_and_topic_limits() {
     let mut shard = Shard::new();
     let large = "x".repeat(600_000);
     let fill = |topic| Command::Publish(publish(topic, "a", &large));
-    assert_eq!(shard.done(fill("one")), Ok(false));
-    assert_eq!(shard.done(fill("two")), Err(Code::QueueFull));
-    assert_eq!(shard.done(fill("one")), Ok(false), "it replaces the item");
+    assert_eq!(shard.execute(fill("one")), Ok(false));
+    assert_eq!(shard.execute(fill("two")), Err(Code::QueueFull));
+    assert_eq!(
+        shard.execute(fill("one")),
+        Ok(false),
+        "it replaces the item"
+    );
     for number in 1..256 {
         let name = format!("topic-{number}");
         let publish = Command::Publish(publish(&name, "a", ""));
-        assert_eq!(shard.done(publish), Ok(false));
+        assert_eq!(shard.execute(publish), Ok(false));
     }
     let last = Command::Publish(publish("last", "a", ""));
-    assert_eq!(shard.done(last), Err(Code::QueueFull));
+    assert_eq!(shard.execute(last), Err(Code::QueueFull));
 }

@@ -9,79 +9,88 @@ use crate::testing::harness::*;
 
 /// Regression test: a watermark of the new queue replaced a watermark of the old queue before the sender had seen that.
 #[test]
-fn a_new_incarnation_leaves_the_old_ones_ticks_standing() {
+fn new_incarnation_preserves_old_receipts() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=2);
+    fill_queue(&mut shard, 1..=2);
     assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
-    assert_eq!(shard.done(remove_account("bob")), Ok(false));
+    assert_eq!(shard.execute(remove_account("bob")), Ok(false));
     shard.add("bob", "phone");
-    fill(&mut shard, 3..=3);
+    fill_queue(&mut shard, 3..=3);
     assert!(matches!(
-        shard.one(ack("bob", 2, 2, 1)),
+        shard.apply_one(ack("bob", 2, 2, 1)),
         outcome::Outcome::Ack(_)
     ));
-    assert_eq!(owed(&shard), [delivered("alice", 2), delivered("alice", 1)]);
-    shard.pump();
+    assert_eq!(
+        pending_receipts(&shard),
+        [delivered("alice", 2), delivered("alice", 1)]
+    );
+    shard.relay_outbox();
     let receipts = shard.receipts("alice");
     let marks = receipts.iter().map(|r| (r.incarnation, r.up_to_seq));
     assert_eq!(marks.collect::<Vec<_>>(), [(1, 2), (2, 1)]);
-    assert_eq!(shard.done(receipt_ack("alice", 1, 2)), Ok(false));
+    assert_eq!(shard.execute(receipt_ack("alice", 1, 2)), Ok(false));
     assert_eq!(shard.receipts("alice"), []);
 }
 
 #[test]
-fn receipts_merge_into_one_row_a_kind() {
+fn watermarks_merge_into_one_row_per_status() {
     let mut shard = Shard::new();
     for position in 1..=5 {
-        fill(&mut shard, position..=position);
+        fill_queue(&mut shard, position..=position);
         assert_eq!(shard.ack("bob", 1, position), Ok((position, false)));
         if position % 2 == 0 {
-            shard.pump();
+            shard.relay_outbox();
         }
     }
-    shard.pump();
+    shard.relay_outbox();
     assert_eq!(shard.effects.receipts, []);
     let receipts = shard.receipts("alice");
     assert_eq!(receipts.len(), 1);
     assert_eq!((receipts[0].revision, receipts[0].up_to_seq), (3, 5));
-    assert_eq!(shard.done(receipt_ack("alice", 1, 4)), Err(Code::BadCursor));
-    assert_eq!(shard.done(receipt_ack("alice", 1, 3)), Ok(false));
+    assert_eq!(
+        shard.execute(receipt_ack("alice", 1, 4)),
+        Err(Code::BadCursor)
+    );
+    assert_eq!(shard.execute(receipt_ack("alice", 1, 3)), Ok(false));
     assert_eq!(shard.receipts("alice"), []);
     assert_eq!(shard.outbox(), []);
 }
 
 #[test]
-fn a_full_outbox_rejects_acks_and_changes_nothing() {
+fn full_outbox_rejects_acks_without_side_effects() {
     let mut shard = Shard::new();
     shard.limits.outbox_rows_max = 1;
-    fill(&mut shard, 1..=1);
+    fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     // The existing watermark row can still move.
-    fill(&mut shard, 2..=2);
+    fill_queue(&mut shard, 2..=2);
     assert_eq!(shard.ack("bob", 1, 2), Ok((2, false)));
-    assert_eq!(shard.say("bob", "alice", item(1)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("bob", "alice", item(1)),
+        Ok(Status::Accepted)
+    );
     let before = shard.rows();
     assert_eq!(shard.ack("alice", 1, 1), Err(Code::Overloaded));
     assert_eq!(
-        shard.done(read("bob", 1, "alice", 2)),
+        shard.execute(read("bob", 1, "alice", 2)),
         Err(Code::Overloaded)
     );
     assert_eq!(shard.rows(), before);
     // Expired entries wait, too, and are due again later.
     shard.now_ms += TTL_MS + DAY_MS;
-    assert_eq!(shard.done(expire(&["alice"])), Ok(false));
+    assert_eq!(shard.execute(expire(&["alice"])), Ok(false));
     assert_eq!(shard.seqs("alice"), [1]);
-    assert_eq!(shard.read().due_expiries(shard.now_ms, 9).unwrap(), []);
-    shard.pump();
+    assert_eq!(shard.reader().due_expiries(shard.now_ms, 9).unwrap(), []);
+    shard.relay_outbox();
     shard.now_ms += 20_000;
-    assert_eq!(shard.done(expire(&["alice"])), Ok(false));
-    assert_eq!(owed(&shard), [expired("bob", &[(1, 1)])]);
+    assert_eq!(shard.execute(expire(&["alice"])), Ok(false));
+    assert_eq!(pending_receipts(&shard), [expired("bob", &[(1, 1)])]);
 }
 
 #[test]
 fn inbound_rows_are_applied_once() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=1);
+    fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     let (number, item) = shard.outbox().remove(0);
     let inbound = Inbound {
@@ -91,143 +100,146 @@ fn inbound_rows_are_applied_once() {
             item: Some(item),
         }],
     };
-    shard.one(Command::Inbound(inbound.clone()));
+    shard.apply_one(Command::Inbound(inbound.clone()));
     assert_eq!(shard.effects.receipts.len(), 1);
     let before = shard.rows();
-    shard.one(Command::Inbound(inbound));
+    shard.apply_one(Command::Inbound(inbound));
     assert_eq!(shard.effects.receipts, []);
     assert_eq!(shard.rows(), before);
     let trim = OutboxTrim {
         destination: 0,
         number: 100,
     };
-    assert_eq!(shard.done(Command::OutboxTrim(trim)), Ok(false));
-    let heads = shard.read().outbox_heads().unwrap();
+    assert_eq!(shard.execute(Command::OutboxTrim(trim)), Ok(false));
+    let heads = shard.reader().outbox_heads().unwrap();
     assert_eq!((heads[0].1.rows, heads[0].1.trimmed_number), (0, 1));
 }
 
 #[test]
-fn read_is_rejected_beyond_what_the_device_has() {
+fn rejects_read_mark_beyond_device_cursor() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=2);
+    fill_queue(&mut shard, 1..=2);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     assert_eq!(
-        shard.done(read("bob", 1, "alice", 2)),
+        shard.execute(read("bob", 1, "alice", 2)),
         Err(Code::NotDelivered)
     );
-    assert_eq!(shard.done(read("bob", 1, "alice", 1)), Ok(false));
+    assert_eq!(shard.execute(read("bob", 1, "alice", 1)), Ok(false));
     let before = shard.rows();
-    assert_eq!(shard.done(read("bob", 1, "alice", 1)), Ok(false));
+    assert_eq!(shard.execute(read("bob", 1, "alice", 1)), Ok(false));
     assert_eq!(shard.rows(), before);
 }
 
 /// Regression test: a message for a device that never came back held up the ticks of all senders.
 #[test]
-fn an_abandoned_device_holds_up_no_ticks() {
+fn abandoned_device_does_not_delay_receipts() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=2);
+    fill_queue(&mut shard, 1..=2);
     shard.add("bob", "laptop");
-    fill(&mut shard, 3..=3);
+    fill_queue(&mut shard, 3..=3);
     assert_eq!(shard.ack("bob", 2, 3), Ok((3, false)));
-    assert_eq!(shard.done(read("bob", 2, "alice", 3)), Ok(false));
+    assert_eq!(shard.execute(read("bob", 2, "alice", 3)), Ok(false));
     let read = ("alice".to_owned(), Status::Read, 3, vec![]);
-    assert_eq!(owed(&shard), [delivered("alice", 3), read]);
+    assert_eq!(pending_receipts(&shard), [delivered("alice", 3), read]);
     assert_eq!(shard.seqs("bob"), [1, 2, 3], "kept for the phone");
 }
 
 /// Regression test, found by the simulation (seed 219): the answer to an acknowledgement skipped an expired message,
 /// and a read mark up to that answer was rejected for good.
 #[test]
-fn the_cursor_in_an_answer_can_be_marked_as_read() {
+fn cursor_from_ack_response_can_be_marked_read() {
     let mut shard = Shard::new();
-    assert_eq!(shard.say("alice", "bob", item(1)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("alice", "bob", item(1)),
+        Ok(Status::Accepted)
+    );
     let mut short = item(2);
     short.ttl_ms = 1000;
-    assert_eq!(shard.say("alice", "bob", short), Ok(Status::Accepted));
+    assert_eq!(shard.send_one("alice", "bob", short), Ok(Status::Accepted));
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
     shard.now_ms += 10_000;
-    assert_eq!(shard.done(expire(&["bob"])), Ok(false));
+    assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
     assert_eq!(shard.ack("bob", 1, 1), Ok((2, false)));
-    assert_eq!(shard.done(read("bob", 1, "alice", 2)), Ok(false));
+    assert_eq!(shard.execute(read("bob", 1, "alice", 2)), Ok(false));
 }
 
 /// Sends `times` messages that expire before Bob acknowledges them, so that Alice gets a receipt for each.
-fn expire_again_and_again(shard: &mut Shard, times: u64) {
-    for position in 1..=times {
+fn send_and_expire(shard: &mut Shard, count: u64) {
+    for position in 1..=count {
         let mut item = item(position);
         item.sent_at_ms = shard.now_ms;
         item.ttl_ms = 1000;
-        assert_eq!(shard.say("alice", "bob", item), Ok(Status::Accepted));
+        assert_eq!(shard.send_one("alice", "bob", item), Ok(Status::Accepted));
         shard.now_ms += 10_000;
-        assert_eq!(shard.done(expire(&["bob"])), Ok(false));
-        shard.pump();
+        assert_eq!(shard.execute(expire(&["bob"])), Ok(false));
+        shard.relay_outbox();
     }
 }
 
 /// Regression test: receipts for a device that never acknowledges them grew without bound.
 #[test]
-fn receipts_have_a_bound_and_who_misses_some_is_told() {
+fn receipts_are_limited_and_drops_are_reported() {
     let mut shard = Shard::new();
     shard.limits.receipt_bytes_max = 400;
-    expire_again_and_again(&mut shard, 50);
+    send_and_expire(&mut shard, 50);
     let alice = shard.user("alice");
     assert!(alice.receipt_bytes <= 400 && alice.receipt_bytes > 300);
     assert_eq!(
-        shard.read().applied().unwrap().receipt_bytes,
+        shard.reader().applied().unwrap().receipt_bytes,
         alice.receipt_bytes
     );
-    let read = shard.read().receipts("alice", 0, 99, u64::MAX).unwrap();
+    let read = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
     let first = read.receipts.first().unwrap().revision;
     assert_eq!(read.missed_up_to, first - 1, "nothing is lost silently");
-    let seen: u64 = read.receipts.iter().map(receipt_bytes).sum();
-    assert_eq!(seen, alice.receipt_bytes);
+    let total_bytes: u64 = read.receipts.iter().map(receipt_bytes).sum();
+    assert_eq!(total_bytes, alice.receipt_bytes);
     let last = read.receipts.last().unwrap().revision;
     assert_eq!(last, 50);
     // A reader that has all earlier receipts has missed nothing.
     let read = shard
-        .read()
+        .reader()
         .receipts("alice", first - 1, 99, u64::MAX)
         .unwrap();
     assert_eq!((read.missed_up_to, read.receipts.len()), (0, 4));
-    assert_eq!(shard.done(receipt_ack("alice", 1, last)), Ok(false));
+    assert_eq!(shard.execute(receipt_ack("alice", 1, last)), Ok(false));
     let alice = shard.user("alice");
     assert_eq!((alice.receipt_bytes, alice.receipts_since_ms), (0, 0));
-    assert_eq!(shard.read().applied().unwrap().receipt_bytes, 0);
+    assert_eq!(shard.reader().applied().unwrap().receipt_bytes, 0);
 }
 
 #[test]
-fn receipts_older_than_any_message_make_way_for_new_ones() {
+fn new_receipt_evicts_receipts_past_age_limit() {
     let mut shard = Shard::new();
-    expire_again_and_again(&mut shard, 3);
+    send_and_expire(&mut shard, 3);
     shard.now_ms += shard.limits.receipt_age_max_ms - 15_000;
     // The first receipt is too old, the others are just young enough.
-    fill_now(&mut shard, 4);
+    send_now(&mut shard, 4);
     assert_eq!(shard.ack("bob", 1, 4), Ok((4, false)));
-    shard.pump();
-    let read = shard.read().receipts("alice", 0, 99, u64::MAX).unwrap();
+    shard.relay_outbox();
+    let read = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
     let revisions: Vec<_> = read.receipts.iter().map(|r| r.revision).collect();
     assert_eq!((read.missed_up_to, revisions), (1, vec![2, 3, 4]));
 }
 
-fn fill_now(shard: &mut Shard, position: u64) {
+fn send_now(shard: &mut Shard, position: u64) {
     let mut item = item(position);
     item.sent_at_ms = shard.now_ms;
     item.producer_id = position;
     item.position = 1;
-    assert_eq!(shard.say("alice", "bob", item), Ok(Status::Accepted));
+    assert_eq!(shard.send_one("alice", "bob", item), Ok(Status::Accepted));
 }
 
 /// A watch has not read a receipt that every device has acknowledged. The row is deleted, so the watch must be told
 /// that it missed a receipt.
 #[test]
-fn receipts_that_every_device_has_count_as_missed_for_a_later_watch() {
+fn trimmed_receipts_count_as_missed_for_later_watch() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=1);
+    fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
-    shard.pump();
-    assert_eq!(shard.done(receipt_ack("alice", 1, 1)), Ok(false));
-    let read = shard.read().receipts("alice", 0, 99, u64::MAX).unwrap();
+    shard.relay_outbox();
+    assert_eq!(shard.execute(receipt_ack("alice", 1, 1)), Ok(false));
+    let read = shard.reader().receipts("alice", 0, 99, u64::MAX).unwrap();
     assert_eq!((read.missed_up_to, read.receipts.len()), (1, 0));
-    let read = shard.read().receipts("alice", 1, 99, u64::MAX).unwrap();
+    let read = shard.reader().receipts("alice", 1, 99, u64::MAX).unwrap();
     assert_eq!(read.missed_up_to, 0);
 }

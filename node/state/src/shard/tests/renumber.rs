@@ -4,11 +4,11 @@ use roost_proto::storage::change_group::Action;
 use roost_proto::storage::{GroupEdit, Send, SendItem};
 use roost_proto::v1::{Code, Cursor, Range, Status};
 
-use crate::shard::{AHEAD, Leap};
+use crate::shard::{LEAP_DISTANCE_MIN, Leap};
 use crate::testing::harness::*;
 
 /// Asks for the status of the n-th message.
-fn question(number: u64, seq: u64) -> SendItem {
+fn status_query(number: u64, seq: u64) -> SendItem {
     SendItem {
         id: item(number).id,
         status_of: Some(Cursor {
@@ -22,35 +22,35 @@ fn question(number: u64, seq: u64) -> SendItem {
 /// Regression test: after a recovery the places of lost messages were given to new ones. Bob's phone had acknowledged them, so the new
 /// ones counted as delivered and were deleted.
 #[test]
-fn a_phone_gets_all_messages_that_come_after_a_recovery() {
+fn device_receives_all_messages_sent_after_recovery() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=1);
+    fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
-    shard.pump();
-    let left = shard.copy();
-    fill(&mut shard, 2..=51);
+    shard.relay_outbox();
+    let snapshot = shard.snapshot();
+    fill_queue(&mut shard, 2..=51);
     assert_eq!(shard.ack("bob", 1, 51), Ok((51, false)));
-    shard.continue_from(left);
+    shard.recover_from(snapshot);
 
-    fill(&mut shard, 2..=101);
-    let first = AHEAD + 2;
+    fill_queue(&mut shard, 2..=101);
+    let first = LEAP_DISTANCE_MIN + 2;
     let all: Vec<u64> = (first..first + 100).collect();
     assert_eq!(shard.ack("bob", 1, 51), Ok((first - 1, false)));
     assert_eq!(shard.seqs("bob"), all);
-    let slice = shard.read().entries("bob", 52, 1, u64::MAX).unwrap();
+    let slice = shard.reader().entries("bob", 52, 1, u64::MAX).unwrap();
     let skipped = Range {
         first: 52,
         last: first - 1,
     };
     assert_eq!(slice.skipped, [skipped]);
     assert_eq!(
-        shard.say("alice", "bob", question(101, first + 99)),
+        shard.send_one("alice", "bob", status_query(101, first + 99)),
         Ok(Status::Accepted)
     );
     let last = first + 99;
     assert_eq!(shard.ack("bob", 1, last), Ok((last, false)));
     assert_eq!(
-        shard.say("alice", "bob", question(101, last)),
+        shard.send_one("alice", "bob", status_query(101, last)),
         Ok(Status::Delivered)
     );
 }
@@ -58,41 +58,41 @@ fn a_phone_gets_all_messages_that_come_after_a_recovery() {
 /// The first restore is of an older backup than the second, so Bob's cursor is behind entries that
 /// he has never received.
 #[test]
-fn a_cursor_of_another_restore_acknowledges_nothing() {
+fn cursor_from_another_restore_acknowledges_nothing() {
     for (first, second) in [(1 << 40, 1 << 41), (1 << 41, 1 << 40)] {
         let mut shard = Shard::new();
-        let older = shard.copy();
-        fill(&mut shard, 1..=2);
+        let older = shard.snapshot();
+        fill_queue(&mut shard, 1..=2);
         let newer = std::mem::replace(&mut shard.store, older);
-        shard.leap(Leap::restore(first));
-        fill(&mut shard, 1..=1);
+        shard.apply_leap(Leap::restore(first));
+        fill_queue(&mut shard, 1..=1);
         let cursor = shard.user("bob").next_seq - 1;
 
         shard.store = newer;
-        shard.leap(Leap::restore(second));
-        fill(&mut shard, 3..=3);
+        shard.apply_leap(Leap::restore(second));
+        fill_queue(&mut shard, 3..=3);
         assert!(matches!(
             shard.ack("bob", 1, cursor),
             Ok((0, false)) | Err(Code::BadCursor)
         ));
         assert_eq!(shard.seqs("bob").len(), 3);
         assert_eq!(
-            shard.say("alice", "bob", question(9, cursor)),
+            shard.send_one("alice", "bob", status_query(9, cursor)),
             Ok(Status::Expired)
         );
     }
 }
 
 #[test]
-fn a_resent_group_message_does_not_reach_a_member_whose_removal_is_lost() {
+fn resent_group_message_is_rejected_if_member_removal_was_lost() {
     let mut shard = Shard::new();
     shard.add("carol", "phone");
     assert_eq!(
-        shard.done(create_group(GROUP, "alice", &["bob", "carol"])),
+        shard.execute(create_group(GROUP, "alice", &["bob", "carol"])),
         Ok(false)
     );
-    shard.settle();
-    let backup = shard.copy();
+    shard.drain_outbox();
+    let backup = shard.snapshot();
     let send = |shard: &mut Shard, number, last_removal: Option<Cursor>| {
         let item = SendItem {
             last_removal: last_removal.map(Box::new),
@@ -113,30 +113,30 @@ fn a_resent_group_message_does_not_reach_a_member_whose_removal_is_lost() {
         ..GroupEdit::default()
     };
     assert_eq!(
-        shard.done(in_group(GROUP, "alice", Action::Edit(edit))),
+        shard.execute(in_group(GROUP, "alice", Action::Edit(edit))),
         Ok(false)
     );
     let after = send(&mut shard, 2, None).last_removal_seq;
 
-    shard.continue_from(backup);
+    shard.recover_from(backup);
     assert_eq!(
-        verdict(&send(&mut shard, 1, at(before))),
+        send_result(&send(&mut shard, 1, cursor_at(before))),
         Ok(Status::Accepted)
     );
     assert_eq!(
-        verdict(&send(&mut shard, 2, at(after))),
+        send_result(&send(&mut shard, 2, cursor_at(after))),
         Err(Code::Forbidden)
     );
 }
 
 /// Entries wait on both sides of the gap. One acknowledgement crosses it.
 #[test]
-fn an_acknowledgement_crosses_the_gap_at_once() {
+fn single_ack_spans_seq_gap() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=3);
+    fill_queue(&mut shard, 1..=3);
     shard.renumber();
-    fill(&mut shard, 4..=5);
-    let last = AHEAD + 5;
+    fill_queue(&mut shard, 4..=5);
+    let last = LEAP_DISTANCE_MIN + 5;
     assert_eq!(shard.seqs("bob"), [1, 2, 3, last - 1, last]);
     assert_eq!(shard.ack("bob", 1, last), Ok((last, false)));
     assert_eq!(shard.seqs("bob"), [0; 0]);
@@ -144,77 +144,86 @@ fn an_acknowledgement_crosses_the_gap_at_once() {
 
 /// A message that only the lost replicas had is expired for its sender, before and after a watermark passes it.
 #[test]
-fn a_lost_message_is_told_as_expired_not_as_delivered() {
+fn lost_message_is_reported_as_expired_not_delivered() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=1);
-    let left = shard.copy();
-    fill(&mut shard, 2..=3);
-    shard.continue_from(left);
+    fill_queue(&mut shard, 1..=1);
+    let snapshot = shard.snapshot();
+    fill_queue(&mut shard, 2..=3);
+    shard.recover_from(snapshot);
     let lost = Ok(Status::Expired);
-    assert_eq!(shard.say("alice", "bob", question(2, 2)), lost);
+    assert_eq!(shard.send_one("alice", "bob", status_query(2, 2)), lost);
     // Alice's client is further in its chain than the shard knows, and begins a new one.
-    assert_eq!(shard.say("alice", "bob", item(4)), Err(Code::PositionGap));
+    assert_eq!(
+        shard.send_one("alice", "bob", item(4)),
+        Err(Code::PositionGap)
+    );
     let next = SendItem {
         producer_id: 2,
         position: 1,
         ..item(4)
     };
-    assert_eq!(shard.say("alice", "bob", next), Ok(Status::Accepted));
-    assert_eq!(shard.ack("bob", 1, AHEAD + 2), Ok((AHEAD + 2, false)));
+    assert_eq!(shard.send_one("alice", "bob", next), Ok(Status::Accepted));
+    assert_eq!(
+        shard.ack("bob", 1, LEAP_DISTANCE_MIN + 2),
+        Ok((LEAP_DISTANCE_MIN + 2, false))
+    );
     let receipts = shard.outbox().into_iter().map(|(_, item)| receipt(item));
     let receipts: Vec<_> = receipts.collect();
     let gap = Range {
         first: 2,
-        last: AHEAD + 1,
+        last: LEAP_DISTANCE_MIN + 1,
     };
     assert_eq!(receipts.len(), 1);
-    assert_eq!(receipts[0].up_to_seq, AHEAD + 2);
+    assert_eq!(receipts[0].up_to_seq, LEAP_DISTANCE_MIN + 2);
     assert_eq!(receipts[0].lost, [gap]);
-    assert_eq!(shard.say("alice", "bob", question(3, 3)), lost);
+    assert_eq!(shard.send_one("alice", "bob", status_query(3, 3)), lost);
     assert_eq!(
-        shard.say("alice", "bob", question(1, 1)),
+        shard.send_one("alice", "bob", status_query(1, 1)),
         Ok(Status::Delivered)
     );
 }
 
 /// Receipts that are left arrive. Then the devices hear that others are missing, and ask.
 #[test]
-fn devices_hear_that_receipts_were_lost() {
+fn devices_are_notified_of_lost_receipts() {
     let mut shard = Shard::new();
-    fill(&mut shard, 1..=1);
+    fill_queue(&mut shard, 1..=1);
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
-    shard.pump();
+    shard.relay_outbox();
     shard.renumber();
     let read = |shard: &Shard, after| {
-        let receipts = shard.read().receipts("alice", after, 99, u64::MAX);
+        let receipts = shard.reader().receipts("alice", after, 99, u64::MAX);
         let receipts = receipts.unwrap();
         let revisions = receipts.receipts.iter().map(|receipt| receipt.revision);
         (receipts.missed_up_to, revisions.collect::<Vec<_>>())
     };
-    let lost = AHEAD + 1;
+    let lost = LEAP_DISTANCE_MIN + 1;
     assert_eq!(read(&shard, 0), (0, vec![1]));
     assert_eq!(read(&shard, 1), (lost, vec![]));
     assert_eq!(read(&shard, 7), (lost, vec![]), "Alice had more receipts");
-    fill(&mut shard, 2..=2);
-    assert_eq!(shard.ack("bob", 1, AHEAD + 2), Ok((AHEAD + 2, false)));
-    shard.pump();
+    fill_queue(&mut shard, 2..=2);
+    assert_eq!(
+        shard.ack("bob", 1, LEAP_DISTANCE_MIN + 2),
+        Ok((LEAP_DISTANCE_MIN + 2, false))
+    );
+    shard.relay_outbox();
     assert_eq!(read(&shard, 1), (lost, vec![lost + 1]));
     assert_eq!(read(&shard, lost), (0, vec![lost + 1]));
-    assert_eq!(shard.done(receipt_ack("alice", 1, lost)), Ok(false));
+    assert_eq!(shard.execute(receipt_ack("alice", 1, lost)), Ok(false));
 }
 
 /// The lost replicas had created accounts again, and a new one. Later accounts get none of their numbers.
 #[test]
-fn accounts_that_are_created_after_a_recovery_have_new_numbers() {
+fn accounts_created_after_recovery_do_not_reuse_numbers() {
     let mut shard = Shard::new();
-    let left = shard.copy();
+    let snapshot = shard.snapshot();
     for lost in ["bob", "carol"] {
-        assert!(shard.done(remove_account(lost)).is_ok() || lost == "carol");
+        assert!(shard.execute(remove_account(lost)).is_ok() || lost == "carol");
         shard.add(lost, "laptop");
     }
     let lost = ["bob", "carol"].map(|name| shard.user(name));
-    shard.continue_from(left);
-    assert_eq!(shard.done(remove_account("bob")), Ok(false));
+    shard.recover_from(snapshot);
+    assert_eq!(shard.execute(remove_account("bob")), Ok(false));
     for (name, lost) in ["bob", "carol"].into_iter().zip(lost) {
         shard.add(name, "tablet");
         let new = shard.user(name);
@@ -226,51 +235,60 @@ fn accounts_that_are_created_after_a_recovery_have_new_numbers() {
 
 /// Members have messages of a group from before the gap and from after it, and one joins in between.
 #[test]
-fn group_ticks_survive_a_recovery() {
+fn group_receipts_survive_recovery() {
     let mut shard = Shard::new();
     shard.add("carol", "phone");
     shard.add("dave", "phone");
     assert_eq!(
-        shard.done(create_group(GROUP, "alice", &["bob", "carol"])),
+        shard.execute(create_group(GROUP, "alice", &["bob", "carol"])),
         Ok(false)
     );
-    assert_eq!(shard.say("alice", GROUP, item(1)), Ok(Status::Accepted));
-    shard.settle();
-    let take = |shard: &mut Shard, user: &str| {
+    assert_eq!(
+        shard.send_one("alice", GROUP, item(1)),
+        Ok(Status::Accepted)
+    );
+    shard.drain_outbox();
+    let ack_all = |shard: &mut Shard, user: &str| {
         let last = shard.user(user).next_seq - 1;
         assert_eq!(shard.ack(user, 1, last), Ok((last, false)));
-        shard.settle();
+        shard.drain_outbox();
     };
-    take(&mut shard, "bob");
+    ack_all(&mut shard, "bob");
     shard.renumber();
     let edit = GroupEdit {
         add: vec!["dave".into()],
         ..GroupEdit::default()
     };
     let add = in_group(GROUP, "alice", Action::Edit(edit));
-    assert_eq!(shard.done(add), Ok(false));
-    assert_eq!(shard.say("alice", GROUP, item(2)), Ok(Status::Accepted));
-    let place = shard.user(GROUP).next_seq - 1;
-    shard.settle();
+    assert_eq!(shard.execute(add), Ok(false));
+    assert_eq!(
+        shard.send_one("alice", GROUP, item(2)),
+        Ok(Status::Accepted)
+    );
+    let group_seq = shard.user(GROUP).next_seq - 1;
+    shard.drain_outbox();
     for user in ["bob", "carol", "dave"] {
-        assert_eq!(shard.say("alice", GROUP, item(2)), Ok(Status::Accepted));
-        take(&mut shard, user);
+        assert_eq!(
+            shard.send_one("alice", GROUP, item(2)),
+            Ok(Status::Accepted)
+        );
+        ack_all(&mut shard, user);
     }
     for number in 1..=2 {
-        let status = shard.say("alice", GROUP, item(number));
+        let status = shard.send_one("alice", GROUP, item(number));
         assert_eq!(status, Ok(Status::Delivered), "message {number}");
     }
     for user in ["bob", "carol", "dave"] {
         // Notices of the group have come since.
-        take(&mut shard, user);
-        let read = read_in_group(user, shard.user(user).next_seq - 1, place);
-        assert_eq!(shard.done(read), Ok(false));
-        shard.settle();
+        ack_all(&mut shard, user);
+        let read = read_in_group(user, shard.user(user).next_seq - 1, group_seq);
+        assert_eq!(shard.execute(read), Ok(false));
+        shard.drain_outbox();
     }
     for number in 1..=2 {
-        let status = shard.say("alice", GROUP, item(number));
+        let status = shard.send_one("alice", GROUP, item(number));
         assert_eq!(status, Ok(Status::Read), "message {number}");
     }
-    let unknown = shard.say("alice", GROUP, question(9, 1));
+    let unknown = shard.send_one("alice", GROUP, status_query(9, 1));
     assert_eq!(unknown, Err(Code::IdTooOld));
 }

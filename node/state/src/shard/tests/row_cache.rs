@@ -5,7 +5,7 @@ use rand::{Rng as _, SeedableRng as _};
 use roost_proto::storage::command::Command;
 use roost_proto::storage::{self, Send};
 
-use crate::shard::{KnownRows, Machine as _, Txn};
+use crate::shard::{Machine as _, RowCache, Txn};
 use crate::storage::{Batch as Writes, Store as _};
 use crate::testing::harness::*;
 
@@ -15,12 +15,12 @@ const COMMANDS: usize = 9_000;
 
 /// Messages to random users, and acknowledgements by them.
 fn log() -> Vec<Command> {
-    let mut random = SmallRng::seed_from_u64(1 + crate::testing::seed());
+    let mut rng = SmallRng::seed_from_u64(1 + crate::testing::seed());
     let mut log: Vec<Command> = (0..USERS).map(|user| add(&name(user), "phone")).collect();
     let mut positions = vec![[0_u64; SENDERS]; USERS];
     for _ in 0..COMMANDS {
-        let user = random.random_range(0..USERS);
-        let sender = random.random_range(0..=SENDERS);
+        let user = rng.random_range(0..USERS);
+        let sender = rng.random_range(0..=SENDERS);
         log.push(match positions[user].get_mut(sender) {
             Some(position) => {
                 *position += 1;
@@ -45,34 +45,34 @@ fn name(user: usize) -> String {
 /// Goal: a replica that keeps rows decoded and applies several batches at once has the same state as a replica that
 /// does neither. Method: one store gets the log in such batches, another store gets each command by itself.
 #[test]
-fn rows_kept_between_batches_do_not_change_the_state() {
+fn row_cache_does_not_affect_state() {
     let log = log();
-    let (mut plain, kept) = (Shard::empty(), Shard::empty());
-    let mut known = KnownRows::default();
-    let mut most_known = 0;
+    let (mut uncached, cached) = (Shard::empty(), Shard::empty());
+    let mut cache = RowCache::default();
+    let mut peak_bytes = 0;
     for batches in log.chunks(300) {
-        let mut txn = Txn::with_known(&kept.store, HOME, known);
+        let mut txn = Txn::with_cache(&cached.store, HOME, cache);
         for commands in batches.chunks(70) {
             let commands = commands.iter().cloned().map(Some);
             let batch = storage::Batch {
-                time_ms: kept.now_ms,
+                time_ms: cached.now_ms,
                 ahead_ms: 0,
-                limits: Some(kept.limits),
+                limits: Some(cached.limits),
                 feature_level: 1,
                 commands: commands
                     .map(|command| storage::Command { command })
                     .collect(),
             };
-            kept.machine.apply(&mut txn, &batch).unwrap();
+            cached.machine.apply(&mut txn, &batch).unwrap();
         }
-        let (ops, left) = txn.finish();
-        kept.store.write(Writes(ops)).unwrap();
-        most_known = most_known.max(left.bytes());
-        known = left;
+        let (ops, next_cache) = txn.finish();
+        cached.store.write(Writes(ops)).unwrap();
+        peak_bytes = peak_bytes.max(next_cache.bytes());
+        cache = next_cache;
     }
-    assert!(known.bytes() < most_known, "no table exceeded its bound");
+    assert!(cache.bytes() < peak_bytes, "no table exceeded its bound");
     for command in log {
-        plain.one(command);
+        uncached.apply_one(command);
     }
-    assert_eq!(kept.rows(), plain.rows());
+    assert_eq!(cached.rows(), uncached.rows());
 }

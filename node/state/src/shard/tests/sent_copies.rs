@@ -24,7 +24,7 @@ fn shard() -> Shard {
 }
 
 /// Sends a message from Alice's phone, with copies.
-fn say(shard: &mut Shard, to: &str, item: SendItem) -> Result<Status, Code> {
+fn send_with_copy(shard: &mut Shard, to: &str, item: SendItem) -> Result<Status, Code> {
     let send = Send {
         from: "alice".into(),
         device: PHONE.0,
@@ -33,11 +33,11 @@ fn say(shard: &mut Shard, to: &str, item: SendItem) -> Result<Status, Code> {
         copies: true,
         ..Send::default()
     };
-    verdict(&shard.send(send)[0])
+    send_result(&shard.send(send)[0])
 }
 
-fn waiting(shard: &Shard) -> Vec<MessageCopy> {
-    let rows = shard.outbox_of(ShardId(0).copies()).into_iter();
+fn pending_copies(shard: &Shard) -> Vec<MessageCopy> {
+    let rows = shard.outbox_of(ShardId(0).copy_outbox()).into_iter();
     let copies = rows.map(|(_, item)| match item.content {
         Some(Content::Copy(copy)) => copy,
         other => panic!("not a copy: {other:?}"),
@@ -47,9 +47,9 @@ fn waiting(shard: &Shard) -> Vec<MessageCopy> {
 
 /// The seqs that one of Alice's devices gets, and those that it is told to be its own.
 fn seen_by(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
-    let read = shard.read().entries("alice", 1, usize::MAX, u64::MAX);
+    let read = shard.reader().entries("alice", 1, usize::MAX, u64::MAX);
     let (mut slice, mut own) = (read.unwrap(), Vec::new());
-    slice.take_own(device, &mut own);
+    slice.remove_own_copies(device, &mut own);
     let seqs = slice.entries.iter().map(|(seq, _)| *seq);
     (seqs.collect(), own)
 }
@@ -57,21 +57,30 @@ fn seen_by(shard: &Shard, device: DeviceId) -> (Vec<u64>, Vec<Range>) {
 /// The copy names the recipient and the place to which receipts refer. It is deleted when the laptop has acknowledged it,
 /// although the phone has not acknowledged anything.
 #[test]
-fn a_copy_reaches_the_other_devices_and_is_deleted_when_they_have_it() {
+fn copy_reaches_other_devices_and_is_deleted_on_their_ack() {
     let mut shard = shard();
-    assert_eq!(shard.say("bob", "alice", item(1)), Ok(Status::Accepted));
-    assert_eq!(say(&mut shard, "carol", item(1)), Ok(Status::Accepted));
-    assert_eq!(say(&mut shard, "bob", item(1)), Ok(Status::Accepted));
-    shard.pump();
-    assert_eq!(waiting(&shard), []);
-    let slice = shard.read().entries("alice", 3, 9, u64::MAX).unwrap();
+    assert_eq!(
+        shard.send_one("bob", "alice", item(1)),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(
+        send_with_copy(&mut shard, "carol", item(1)),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(
+        send_with_copy(&mut shard, "bob", item(1)),
+        Ok(Status::Accepted)
+    );
+    shard.relay_outbox();
+    assert_eq!(pending_copies(&shard), []);
+    let slice = shard.reader().entries("alice", 3, 9, u64::MAX).unwrap();
     let copy = slice.entries[0].1.envelope.clone().unwrap();
-    let place = Cursor {
+    let message_ref = Cursor {
         incarnation: 1,
         seq: 1,
     };
     assert_eq!((&copy.from[..], &copy.to[..]), ("alice", "bob"));
-    assert_eq!((copy.message_ref, &copy.id[..]), (Some(place), "m1"));
+    assert_eq!((copy.message_ref, &copy.id[..]), (Some(message_ref), "m1"));
 
     let own = Range { first: 2, last: 3 };
     assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own]));
@@ -80,7 +89,7 @@ fn a_copy_reaches_the_other_devices_and_is_deleted_when_they_have_it() {
     assert_eq!(shard.ack("alice", LAPTOP.0, 3), Ok((3, false)));
     assert_eq!(shard.seqs("alice"), [1], "the phone still needs it");
     assert_eq!(
-        owed(&shard),
+        pending_receipts(&shard),
         [delivered("bob", 1)],
         "no receipts for copies"
     );
@@ -90,46 +99,61 @@ fn a_copy_reaches_the_other_devices_and_is_deleted_when_they_have_it() {
 
 /// Regression: a device that came back was told that messages were missing, where the other devices had only taken its own copies.
 #[test]
-fn deleted_copies_are_no_gap_but_expired_messages_are() {
+fn expired_messages_are_gaps_but_deleted_copies_are_not() {
     let mut shard = shard();
     let short_lived = SendItem {
         ttl_ms: DAY_MS,
         ..item(2)
     };
-    assert_eq!(shard.say("bob", "alice", item(1)), Ok(Status::Accepted));
-    assert_eq!(shard.say("bob", "alice", short_lived), Ok(Status::Accepted));
-    assert_eq!(shard.say("bob", "alice", item(3)), Ok(Status::Accepted));
-    assert_eq!(say(&mut shard, "carol", item(1)), Ok(Status::Accepted));
-    shard.pump();
+    assert_eq!(
+        shard.send_one("bob", "alice", item(1)),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(
+        shard.send_one("bob", "alice", short_lived),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(
+        shard.send_one("bob", "alice", item(3)),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(
+        send_with_copy(&mut shard, "carol", item(1)),
+        Ok(Status::Accepted)
+    );
+    shard.relay_outbox();
     shard.now_ms += DAY_MS;
     let users = vec!["alice".into()];
-    assert_eq!(shard.done(Command::Expire(Expire { users })), Ok(false));
+    assert_eq!(shard.execute(Command::Expire(Expire { users })), Ok(false));
     assert_eq!(shard.ack("alice", LAPTOP.0, 4), Ok((4, false)));
     assert_eq!(shard.seqs("alice"), [1, 3]);
 
-    let read = shard.read().entries("alice", 1, usize::MAX, u64::MAX);
+    let read = shard.reader().entries("alice", 1, usize::MAX, u64::MAX);
     let (mut slice, mut own) = (read.unwrap(), Vec::new());
-    slice.take_own(PHONE, &mut own);
+    slice.remove_own_copies(PHONE, &mut own);
     assert_eq!(slice.skipped, [Range { first: 2, last: 2 }]);
     assert_eq!(own, [Range { first: 4, last: 4 }]);
 }
 
 /// Alice's phone marks the messages of Bob as read.
 fn read_on_phone(shard: &mut Shard, seq: u64) -> Result<bool, Code> {
-    shard.done(Command::Read(Read {
+    shard.execute(Command::Read(Read {
         user: "alice".into(),
         device: PHONE.0,
         from: "bob".into(),
-        up_to: at(seq),
+        up_to: cursor_at(seq),
         message_ref: None,
         copies: true,
     }))
 }
 
 #[test]
-fn a_read_mark_that_moves_reaches_the_other_devices_once() {
+fn advancing_read_mark_notifies_other_devices_once() {
     let mut shard = shard();
-    assert_eq!(shard.say("bob", "alice", item(1)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("bob", "alice", item(1)),
+        Ok(Status::Accepted)
+    );
     assert_eq!(read_on_phone(&mut shard, 1), Err(Code::NotDelivered));
     assert_eq!(shard.ack("alice", PHONE.0, 1), Ok((1, false)));
     for _ in 0..2 {
@@ -138,13 +162,13 @@ fn a_read_mark_that_moves_reaches_the_other_devices_once() {
     let own = Range { first: 2, last: 2 };
     assert_eq!(seen_by(&shard, PHONE), (vec![1], vec![own]));
     assert_eq!(seen_by(&shard, LAPTOP), (vec![1, 2], vec![]));
-    let slice = shard.read().entries("alice", 2, 9, u64::MAX).unwrap();
+    let slice = shard.reader().entries("alice", 2, 9, u64::MAX).unwrap();
     let body = slice.entries[0].1.envelope.clone().unwrap().body;
-    let told = notice::Notice::Read(ReadNotice {
+    let expected = notice::Notice::Read(ReadNotice {
         from: "bob".into(),
-        up_to: at(1),
+        up_to: cursor_at(1),
     });
-    assert_eq!(Notice::decode(body).unwrap().notice, Some(told));
+    assert_eq!(Notice::decode(body).unwrap().notice, Some(expected));
 
     assert_eq!(shard.ack("alice", LAPTOP.0, 2), Ok((2, false)));
     assert_eq!(
@@ -155,11 +179,11 @@ fn a_read_mark_that_moves_reaches_the_other_devices_once() {
 }
 
 #[test]
-fn a_read_mark_takes_no_room_of_a_message() {
+fn read_notice_never_displaces_messages() {
     let mut shard = shard();
     for number in 1..=3 {
         assert_eq!(
-            shard.say("bob", "alice", item(number)),
+            shard.send_one("bob", "alice", item(number)),
             Ok(Status::Accepted)
         );
     }
@@ -172,33 +196,42 @@ fn a_read_mark_takes_no_room_of_a_message() {
 #[test]
 fn copies_are_not_kept_for_removed_devices() {
     let mut shard = shard();
-    assert_eq!(say(&mut shard, "bob", item(1)), Ok(Status::Accepted));
-    shard.pump();
-    assert_eq!(say(&mut shard, "bob", item(2)), Ok(Status::Accepted));
-    assert_eq!(shard.done(remove_device("alice", "laptop")), Ok(false));
+    assert_eq!(
+        send_with_copy(&mut shard, "bob", item(1)),
+        Ok(Status::Accepted)
+    );
+    shard.relay_outbox();
+    assert_eq!(
+        send_with_copy(&mut shard, "bob", item(2)),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(shard.execute(remove_device("alice", "laptop")), Ok(false));
     assert_eq!(shard.seqs("alice"), [0; 0]);
-    shard.pump();
+    shard.relay_outbox();
     assert_eq!(shard.seqs("alice"), [0; 0], "it was still on its way");
 }
 
 /// An account that is created again may belong to another person.
 #[test]
-fn a_new_account_gets_no_copies_of_earlier_messages() {
+fn recreated_account_gets_no_copies_of_earlier_messages() {
     let mut shard = shard();
-    assert_eq!(say(&mut shard, "bob", item(1)), Ok(Status::Accepted));
-    assert_eq!(shard.done(remove_account("alice")), Ok(false));
+    assert_eq!(
+        send_with_copy(&mut shard, "bob", item(1)),
+        Ok(Status::Accepted)
+    );
+    assert_eq!(shard.execute(remove_account("alice")), Ok(false));
     shard.add("alice", "phone");
     shard.add("alice", "laptop");
-    shard.pump();
+    shard.relay_outbox();
     assert_eq!(shard.seqs("alice"), [0; 0]);
 }
 
 /// Goal: copies that wait for a shard without a leader do not stop acknowledgements, and senders without other devices.
 /// Method: the outbox says that it is full.
 #[test]
-fn at_the_bound_a_message_is_rejected_and_changes_nothing() {
+fn full_copy_outbox_rejects_message_without_side_effects() {
     let mut shard = shard();
-    let key = Key::OutboxHead(HOME, ShardId(0).copies()).encode();
+    let key = Key::OutboxHead(HOME, ShardId(0).copy_outbox()).encode();
     let full = OutboxHead {
         next_number: COPIES_MAX + 1,
         rows: COPIES_MAX,
@@ -208,51 +241,69 @@ fn at_the_bound_a_message_is_rejected_and_changes_nothing() {
     writes.put(Column::State, key.clone(), value::encode(&key, &full));
     shard.store.write(writes).unwrap();
     let before = shard.rows();
-    assert_eq!(say(&mut shard, "bob", item(1)), Err(Code::Overloaded));
+    assert_eq!(
+        send_with_copy(&mut shard, "bob", item(1)),
+        Err(Code::Overloaded)
+    );
     assert_eq!(shard.rows(), before);
 
-    assert_eq!(shard.say("carol", "bob", item(1)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("carol", "bob", item(1)),
+        Ok(Status::Accepted)
+    );
     assert_eq!(shard.ack("bob", 1, 1), Ok((1, false)));
-    assert_eq!(owed(&shard), [delivered("carol", 1)]);
+    assert_eq!(pending_receipts(&shard), [delivered("carol", 1)]);
 }
 
 /// The phone has the messages, so their copies for a laptop that is away may be evicted.
 #[test]
-fn copies_give_way_in_a_full_queue() {
+fn copies_are_evicted_from_full_queue() {
     let mut shard = shard();
     shard.limits.queue_entries_max = 100;
     for position in 1..=300 {
-        assert_eq!(say(&mut shard, "bob", item(position)), Ok(Status::Accepted));
+        assert_eq!(
+            send_with_copy(&mut shard, "bob", item(position)),
+            Ok(Status::Accepted)
+        );
         assert_eq!(shard.ack("bob", 1, position), Ok((position, false)));
-        shard.pump();
+        shard.relay_outbox();
     }
     assert_eq!(shard.user("alice").next_seq, 301, "none was dropped");
     assert!((40..=100).contains(&shard.seqs("alice").len()));
-    assert_eq!(shard.say("carol", "alice", item(1)), Ok(Status::Accepted));
+    assert_eq!(
+        shard.send_one("carol", "alice", item(1)),
+        Ok(Status::Accepted)
+    );
 }
 
 #[test]
-fn a_copy_without_room_is_dropped_and_counted() {
+fn copy_that_does_not_fit_is_dropped_and_counted() {
     let mut shard = shard();
     shard.limits.queue_entries_max = 2;
     for from in ["bob", "carol"] {
-        assert_eq!(shard.say(from, "alice", item(1)), Ok(Status::Accepted));
+        assert_eq!(shard.send_one(from, "alice", item(1)), Ok(Status::Accepted));
     }
-    assert_eq!(say(&mut shard, "bob", item(1)), Ok(Status::Accepted));
-    let copies = shard.outbox_of(ShardId(0).copies());
-    shard.one(inbound(ShardId(0).copies(), copies));
+    assert_eq!(
+        send_with_copy(&mut shard, "bob", item(1)),
+        Ok(Status::Accepted)
+    );
+    let copies = shard.outbox_of(ShardId(0).copy_outbox());
+    shard.apply_one(inbound(ShardId(0).copy_outbox(), copies));
     assert_eq!(shard.effects.dropped_copies, 1);
     assert_eq!(shard.seqs("alice"), [1, 2]);
 }
 
 /// A copy expires with the message. Its sender gets the receipt of the message alone.
 #[test]
-fn an_expired_copy_is_deleted_without_a_receipt() {
+fn expired_copy_is_deleted_without_receipt() {
     let mut shard = shard();
-    assert_eq!(say(&mut shard, "bob", item(1)), Ok(Status::Accepted));
-    shard.pump();
+    assert_eq!(
+        send_with_copy(&mut shard, "bob", item(1)),
+        Ok(Status::Accepted)
+    );
+    shard.relay_outbox();
     shard.now_ms += TTL_MS;
-    assert_eq!(shard.done(expire(&["alice", "bob"])), Ok(false));
+    assert_eq!(shard.execute(expire(&["alice", "bob"])), Ok(false));
     assert_eq!(shard.seqs("alice"), [0; 0]);
-    assert_eq!(owed(&shard), [expired("alice", &[(1, 1)])]);
+    assert_eq!(pending_receipts(&shard), [expired("alice", &[(1, 1)])]);
 }

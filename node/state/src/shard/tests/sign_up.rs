@@ -5,11 +5,11 @@ use prost::Message as _;
 use roost_base::auth::ClusterSecret;
 use roost_proto::storage::command::Command;
 use roost_proto::storage::*;
-use roost_proto::v1::notice::Notice as About;
+use roost_proto::v1::notice::Notice as NoticeKind;
 use roost_proto::v1::{Code, Notice, Status};
 
-use crate::shard::PIN_VALID_MS;
-use crate::shard::accounts::settings::LOCK_COUNTS_AFTER_MS;
+use crate::shard::PIN_TTL_MS;
+use crate::shard::accounts::settings::LOCK_ACTIVATION_DELAY_MS;
 use crate::storage::keys::Key;
 use crate::storage::{Column, value};
 use crate::testing::harness::*;
@@ -17,7 +17,7 @@ use crate::testing::harness::*;
 const PHONE: &str = "+4915112345678";
 const MINUTE_MS: u64 = 60_000;
 
-fn request(number: u8, network: u64) -> Command {
+fn pin_request(number: u8, network: u64) -> Command {
     Command::RequestPin(RequestPin {
         call: 1,
         user: PHONE.into(),
@@ -27,7 +27,7 @@ fn request(number: u8, network: u64) -> Command {
 }
 
 /// A registration with the key `key`. [`register`] enters the right PIN.
-fn right(number: u8, key: u8) -> Register {
+fn with_correct_pin(number: u8, key: u8) -> Register {
     Register {
         user: PHONE.into(),
         request: vec![number; 32].into(),
@@ -40,11 +40,11 @@ fn right(number: u8, key: u8) -> Register {
     }
 }
 
-fn wrong(number: u8, attempt: u64) -> Register {
+fn with_wrong_pin(number: u8, attempt: u64) -> Register {
     Register {
         attempt,
         pin_hash: Bytes::from_static(b"wrong"),
-        ..right(number, 200)
+        ..with_correct_pin(number, 200)
     }
 }
 
@@ -53,7 +53,7 @@ fn register(shard: &mut Shard, mut register: Register) -> Result<u32, (Code, u64
     if register.pin_hash.is_empty() {
         register.pin_hash = pin_hash(shard, &register.request);
     }
-    device(shard.one(Command::Register(register)))
+    device_result(shard.apply_one(Command::Register(register)))
 }
 
 /// The hash of a request's PIN. Empty for an unknown request.
@@ -61,15 +61,15 @@ fn pin_hash(shard: &Shard, request: &[u8]) -> Bytes {
     let secret = ClusterSecret::default();
     let key = Key::SignUp(HOME, secret.user_hash(PHONE));
     let row: Option<SignUp> = value::get(&shard.store, &key).unwrap();
-    let mut known = row.into_iter().flat_map(|row| row.requests);
-    let known = known.find(|known| known.request == request);
-    known.map_or_else(Bytes::new, |known| {
-        let pin = secret.pin(PHONE, request, known.requested_ms);
+    let mut existing = row.into_iter().flat_map(|row| row.requests);
+    let existing = existing.find(|existing| existing.request == request);
+    existing.map_or_else(Bytes::new, |existing| {
+        let pin = secret.pin(PHONE, request, existing.requested_ms);
         secret.code_hash(PHONE, &pin).to_vec().into()
     })
 }
 
-fn device(outcome: outcome::Outcome) -> Result<u32, (Code, u64)> {
+fn device_result(outcome: outcome::Outcome) -> Result<u32, (Code, u64)> {
     match outcome {
         outcome::Outcome::Device(added) => Ok(added.device),
         outcome::Outcome::Rejected(error) => Err((error.code(), error.retry_after_ms)),
@@ -77,8 +77,8 @@ fn device(outcome: outcome::Outcome) -> Result<u32, (Code, u64)> {
     }
 }
 
-fn ask(shard: &mut Shard, number: u8, network: u64) -> Result<(), u64> {
-    match shard.one(request(number, network)) {
+fn request_pin(shard: &mut Shard, number: u8, network: u64) -> Result<(), u64> {
+    match shard.apply_one(pin_request(number, network)) {
         outcome::Outcome::Done(_) => Ok(()),
         outcome::Outcome::Rejected(error) if error.code() == Code::TooManyRequests => {
             Err(error.retry_after_ms)
@@ -88,14 +88,14 @@ fn ask(shard: &mut Shard, number: u8, network: u64) -> Result<(), u64> {
 }
 
 fn jobs(shard: &Shard) -> Vec<(JobId, Job)> {
-    shard.read().due_jobs(u64::MAX, None, usize::MAX).unwrap()
+    shard.reader().due_jobs(u64::MAX, None, usize::MAX).unwrap()
 }
 
 /// The account with one device, and no more requests.
-fn signed_up() -> Shard {
+fn registered_shard() -> Shard {
     let mut shard = Shard::new();
-    assert_eq!(ask(&mut shard, 0, 1), Ok(()));
-    assert_eq!(register(&mut shard, right(0, 1)), Ok(1));
+    assert_eq!(request_pin(&mut shard, 0, 1), Ok(()));
+    assert_eq!(register(&mut shard, with_correct_pin(0, 1)), Ok(1));
     shard.now_ms += DAY_MS;
     shard.run_jobs();
     shard
@@ -111,80 +111,88 @@ fn set_lock(by_device: u32, new: &'static str, current: &'static str) -> Command
 }
 
 /// The account with a lock that has begun to count. Its device was connected all the time.
-fn locked_up() -> Shard {
-    let mut shard = signed_up();
-    assert_eq!(shard.done(set_lock(1, "right", "")), Ok(false));
-    shard.now_ms += LOCK_COUNTS_AFTER_MS;
-    see(&mut shard);
+fn locked_shard() -> Shard {
+    let mut shard = registered_shard();
+    assert_eq!(shard.execute(set_lock(1, "right", "")), Ok(false));
+    shard.now_ms += LOCK_ACTIVATION_DELAY_MS;
+    touch_device(&mut shard);
     shard
 }
 
-fn see(shard: &mut Shard) {
-    let see = TouchDevice {
+fn touch_device(shard: &mut Shard) {
+    let touch = TouchDevice {
         user: PHONE.into(),
         device: 1,
         has_left: false,
     };
-    assert_eq!(shard.done(Command::TouchDevice(see)), Ok(false));
+    assert_eq!(shard.execute(Command::TouchDevice(touch)), Ok(false));
 }
 
 #[test]
-fn a_network_waits_longer_after_each_text_and_leaves_some_for_others() {
+fn sms_requests_back_off_per_network_and_leave_quota_for_others() {
     let mut shard = Shard::empty();
-    for (number, pause_ms) in (0..).zip([30_000, 60_000, 120_000, 240_000]) {
-        assert_eq!(ask(&mut shard, number, 1), Ok(()));
+    for (number, delay_ms) in (0..).zip([30_000, 60_000, 120_000, 240_000]) {
+        assert_eq!(request_pin(&mut shard, number, 1), Ok(()));
         assert!(shard.effects.has_external_job);
         let rows = shard.rows();
-        assert_eq!(ask(&mut shard, number, 1), Ok(()), "the same request again");
-        assert_eq!(ask(&mut shard, 99, 1), Err(pause_ms));
+        assert_eq!(
+            request_pin(&mut shard, number, 1),
+            Ok(()),
+            "the same request again"
+        );
+        assert_eq!(request_pin(&mut shard, 99, 1), Err(delay_ms));
         assert_eq!(shard.rows(), rows);
-        shard.now_ms += pause_ms;
+        shard.now_ms += delay_ms;
     }
-    assert_eq!(ask(&mut shard, 4, 1), Ok(()));
+    assert_eq!(request_pin(&mut shard, 4, 1), Ok(()));
     shard.now_ms += 60 * MINUTE_MS;
     let day_later_ms = NOON_MS + DAY_MS - shard.now_ms;
-    assert_eq!(ask(&mut shard, 5, 1), Err(day_later_ms));
+    assert_eq!(request_pin(&mut shard, 5, 1), Err(day_later_ms));
     for number in 5..10 {
-        assert_eq!(ask(&mut shard, number, number.into()), Ok(()));
+        assert_eq!(request_pin(&mut shard, number, number.into()), Ok(()));
     }
-    assert_eq!(ask(&mut shard, 10, 10), Err(day_later_ms));
+    assert_eq!(request_pin(&mut shard, 10, 10), Err(day_later_ms));
     shard.now_ms = NOON_MS + DAY_MS;
-    assert_eq!(ask(&mut shard, 10, 10), Ok(()));
+    assert_eq!(request_pin(&mut shard, 10, 10), Ok(()));
 }
 
 #[test]
-fn a_wrong_pin_counts_once_and_five_end_the_request() {
+fn wrong_pin_counts_once_and_five_invalidate_request() {
     let mut shard = Shard::empty();
-    assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-    assert_eq!(ask(&mut shard, 2, 2), Ok(()));
+    assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
+    assert_eq!(request_pin(&mut shard, 2, 2), Ok(()));
     for attempt in [1, 1, 2, 2, 3, 4, 5, 5] {
-        let response = register(&mut shard, wrong(1, attempt));
+        let response = register(&mut shard, with_wrong_pin(1, attempt));
         assert_eq!(response, Err((Code::WrongPin, 0)));
     }
     let expired = Err((Code::PinExpired, 0));
-    assert_eq!(register(&mut shard, wrong(1, 6)), expired);
-    assert_eq!(register(&mut shard, right(1, 1)), expired);
+    assert_eq!(register(&mut shard, with_wrong_pin(1, 6)), expired);
+    assert_eq!(register(&mut shard, with_correct_pin(1, 1)), expired);
     assert_eq!(
-        register(&mut shard, right(3, 1)),
+        register(&mut shard, with_correct_pin(3, 1)),
         expired,
         "never requested"
     );
-    assert_eq!(register(&mut shard, right(2, 1)), Ok(1));
+    assert_eq!(register(&mut shard, with_correct_pin(2, 1)), Ok(1));
     assert_eq!(
-        register(&mut shard, right(2, 1)),
+        register(&mut shard, with_correct_pin(2, 1)),
         Ok(1),
         "the answer was lost"
     );
-    assert_eq!(register(&mut shard, right(2, 2)), expired, "used once");
-    assert_eq!(shard.read().applied().unwrap().accounts, 1);
+    assert_eq!(
+        register(&mut shard, with_correct_pin(2, 2)),
+        expired,
+        "used once"
+    );
+    assert_eq!(shard.reader().applied().unwrap().accounts, 1);
 }
 
 #[test]
-fn a_pin_is_valid_for_ten_minutes() {
+fn pin_expires_after_ten_minutes() {
     let mut shard = Shard::empty();
-    assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-    shard.now_ms += PIN_VALID_MS;
-    let response = register(&mut shard, right(1, 1));
+    assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
+    shard.now_ms += PIN_TTL_MS;
+    let response = register(&mut shard, with_correct_pin(1, 1));
     assert_eq!(response, Err((Code::PinExpired, 0)));
     assert_eq!(jobs(&shard).len(), 2);
     shard.run_jobs();
@@ -192,25 +200,27 @@ fn a_pin_is_valid_for_ten_minutes() {
 }
 
 #[test]
-fn a_new_phone_replaces_all_devices_and_gets_their_queue() {
-    let mut shard = signed_up();
+fn new_phone_replaces_all_devices_and_inherits_queue() {
+    let mut shard = registered_shard();
     shard.add(PHONE, "laptop");
     let send = |position| SendItem {
         sent_at_ms: NOON_MS + DAY_MS,
         ..item(position)
     };
     for position in 1..=3 {
-        let sent = shard.say("alice", PHONE, send(position));
+        let sent = shard.send_one("alice", PHONE, send(position));
         assert_eq!(sent, Ok(Status::Accepted));
     }
     assert_eq!(shard.ack(PHONE, 1, 2), Ok((2, false)));
-    assert_eq!(ask(&mut shard, 5, 1), Ok(()));
-    assert_eq!(register(&mut shard, right(5, 9)), Ok(3));
-    let ended = shard.effects.ended.iter();
-    let ended: Vec<_> = ended.map(|(_, device, why)| (device.0, *why)).collect();
+    assert_eq!(request_pin(&mut shard, 5, 1), Ok(()));
+    assert_eq!(register(&mut shard, with_correct_pin(5, 9)), Ok(3));
+    let ended = shard.effects.closed_sessions.iter();
+    let ended: Vec<_> = ended
+        .map(|(_, device, reason)| (device.0, *reason))
+        .collect();
     let elsewhere = Code::RegisteredElsewhere;
     assert_eq!(ended, [(1, elsewhere), (2, elsewhere)]);
-    let former = shard.read().former_device(PHONE, 1).unwrap().unwrap();
+    let former = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
     assert_eq!((former.reason(), former.key_hash[0]), (elsewhere, 1));
 
     let user = shard.user(PHONE);
@@ -220,62 +230,75 @@ fn a_new_phone_replaces_all_devices_and_gets_their_queue() {
     assert_eq!(shard.seqs(PHONE), [1, 2, 3, 4, 5]);
     assert_eq!(shard.ack(PHONE, 1, 3), Err(Code::Unauthenticated));
     assert_eq!(shard.ack(PHONE, 3, 5), Ok((5, false)));
-    assert_eq!(owed(&shard), [delivered("alice", 3)]);
+    assert_eq!(pending_receipts(&shard), [delivered("alice", 3)]);
 }
 
 #[test]
-fn the_lock_is_asked_for_and_wrong_codes_give_growing_pauses() {
-    let mut shard = locked_up();
-    assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-    let with = |code: &'static str| Register {
+fn lock_code_is_required_and_wrong_codes_back_off() {
+    let mut shard = locked_shard();
+    assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
+    let with_lock_code = |code: &'static str| Register {
         lock_hash: Bytes::from_static(code.as_bytes()),
-        ..right(1, 9)
+        ..with_correct_pin(1, 9)
     };
-    let locked = |pause_ms| Err((Code::Locked, pause_ms));
-    assert_eq!(register(&mut shard, wrong(1, 1)), Err((Code::WrongPin, 0)));
-    assert_eq!(register(&mut shard, with("")), locked(0));
-    for (code, pause_ms) in [("one", MINUTE_MS), ("two", 2 * MINUTE_MS)] {
-        assert_eq!(register(&mut shard, with(code)), locked(pause_ms));
-        shard.now_ms += 1;
-        assert_eq!(register(&mut shard, with(code)), locked(pause_ms - 1));
-        assert_eq!(register(&mut shard, with("right")), locked(pause_ms - 1));
-        shard.now_ms += pause_ms;
-        assert_eq!(register(&mut shard, with(code)), locked(0), "counted once");
-    }
-    assert_eq!(register(&mut shard, with("right")), Ok(2));
+    let locked = |delay_ms| Err((Code::Locked, delay_ms));
     assert_eq!(
-        shard.read().account(PHONE).unwrap().registration_attempts,
+        register(&mut shard, with_wrong_pin(1, 1)),
+        Err((Code::WrongPin, 0))
+    );
+    assert_eq!(register(&mut shard, with_lock_code("")), locked(0));
+    for (code, delay_ms) in [("one", MINUTE_MS), ("two", 2 * MINUTE_MS)] {
+        assert_eq!(register(&mut shard, with_lock_code(code)), locked(delay_ms));
+        shard.now_ms += 1;
+        assert_eq!(
+            register(&mut shard, with_lock_code(code)),
+            locked(delay_ms - 1)
+        );
+        assert_eq!(
+            register(&mut shard, with_lock_code("right")),
+            locked(delay_ms - 1)
+        );
+        shard.now_ms += delay_ms;
+        assert_eq!(
+            register(&mut shard, with_lock_code(code)),
+            locked(0),
+            "counted once"
+        );
+    }
+    assert_eq!(register(&mut shard, with_lock_code("right")), Ok(2));
+    assert_eq!(
+        shard.reader().account(PHONE).unwrap().registration_attempts,
         None
     );
 }
 
 /// Goal: a stolen device can neither change the lock nor make the owner wait.
 #[test]
-fn a_device_needs_the_code_to_change_the_lock() {
-    let mut shard = locked_up();
+fn changing_lock_requires_current_code() {
+    let mut shard = locked_shard();
     let set = |new, current| set_lock(1, new, current);
-    assert_eq!(shard.done(set("right", "")), Ok(false), "again");
+    assert_eq!(shard.execute(set("right", "")), Ok(false), "again");
     // The new code is a guess like the current one, and after a wrong guess even the right one must wait.
     for (new, current) in [("guess", ""), ("right", ""), ("thief", "right")] {
-        assert_eq!(shard.done(set(new, current)), Err(Code::Locked));
+        assert_eq!(shard.execute(set(new, current)), Err(Code::Locked));
     }
-    assert_eq!(ask(&mut shard, 1, 1), Ok(()));
+    assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
     let owner = Register {
         lock_hash: Bytes::from_static(b"right"),
-        ..right(1, 9)
+        ..with_correct_pin(1, 9)
     };
     assert_eq!(register(&mut shard, owner), Ok(2));
 }
 
 #[test]
-fn the_lock_ends_when_no_device_was_connected_for_a_week() {
+fn lock_expires_after_week_without_connections() {
     for days in [7, 8] {
-        let mut shard = locked_up();
+        let mut shard = locked_shard();
         // The device leaves, which must not open the lock at once.
-        assert_eq!(shard.done(remove_device(PHONE, "phone")), Ok(false));
+        assert_eq!(shard.execute(remove_device(PHONE, "phone")), Ok(false));
         shard.now_ms += days * DAY_MS;
-        assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-        let response = register(&mut shard, right(1, 9));
+        assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
+        let response = register(&mut shard, with_correct_pin(1, 9));
         match days {
             7 => assert_eq!(response, Err((Code::Locked, 0))),
             _ => assert_eq!(response, Ok(2)),
@@ -286,34 +309,34 @@ fn the_lock_ends_when_no_device_was_connected_for_a_week() {
 /// Regression: a device that was linked in a minute set the first lock and removed the phone, and the owner of the number was locked
 /// out. Method: a stranger does that, and the owner registers again without the code, before the lock counts and after.
 #[test]
-fn the_first_lock_counts_after_a_week_and_all_devices_are_told() {
+fn first_lock_notifies_devices_and_activates_after_one_week() {
     for (after_ms, response) in [
-        (LOCK_COUNTS_AFTER_MS - 1, Ok(3)),
-        (LOCK_COUNTS_AFTER_MS, Err((Code::Locked, 0))),
+        (LOCK_ACTIVATION_DELAY_MS - 1, Ok(3)),
+        (LOCK_ACTIVATION_DELAY_MS, Err((Code::Locked, 0))),
     ] {
-        let mut shard = signed_up();
+        let mut shard = registered_shard();
         shard.add(PHONE, "stranger");
-        assert_eq!(shard.done(set_lock(2, "theirs", "")), Ok(false));
-        assert_eq!(shard.done(set_lock(2, "theirs", "")), Ok(false), "again");
-        let entries = shard.read().entries(PHONE, 1, usize::MAX, u64::MAX);
+        assert_eq!(shard.execute(set_lock(2, "theirs", "")), Ok(false));
+        assert_eq!(shard.execute(set_lock(2, "theirs", "")), Ok(false), "again");
+        let entries = shard.reader().entries(PHONE, 1, usize::MAX, u64::MAX);
         let entries = entries.unwrap().entries.into_iter();
         let notices = entries.filter_map(|(_, entry)| {
             let notice = Notice::decode(entry.envelope?.body).ok()?;
             notice.notice
         });
-        let told: Vec<_> = notices
+        let lock_changes: Vec<_> = notices
             .filter_map(|notice| match notice {
-                About::LockChanged(changed) => Some((changed.name, changed.is_set)),
+                NoticeKind::LockChanged(changed) => Some((changed.name, changed.is_set)),
                 _ => None,
             })
             .collect();
-        assert_eq!(told, [("stranger".to_owned(), true)]);
+        assert_eq!(lock_changes, [("stranger".to_owned(), true)]);
 
         shard.now_ms += after_ms;
-        assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-        assert_eq!(register(&mut shard, right(1, 9)), response);
+        assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
+        assert_eq!(register(&mut shard, with_correct_pin(1, 9)), response);
         if response.is_ok() {
-            let account = shard.read().account(PHONE).unwrap();
+            let account = shard.reader().account(PHONE).unwrap();
             assert!(account.lock_hash.is_empty(), "the stranger's lock is gone");
         }
     }
@@ -321,10 +344,10 @@ fn the_first_lock_counts_after_a_week_and_all_devices_are_told() {
 
 /// Regression: the next owner of a phone number got the contacts, groups, blocked users, profile and messages of the one before.
 #[test]
-fn a_registration_after_a_long_absence_starts_afresh() {
+fn registration_after_long_inactivity_resets_account() {
     for (days, is_fresh) in [(45, false), (46, true)] {
-        let mut shard = signed_up();
-        see(&mut shard);
+        let mut shard = registered_shard();
+        touch_device(&mut shard);
         let (user, by_device) = (PHONE.to_owned(), 1);
         let [contact, blocked] = ["alice", "bob"].map(str::to_owned);
         let profile = roost_proto::accounts::Profile {
@@ -351,55 +374,55 @@ fn a_registration_after_a_long_absence_starts_afresh() {
             }),
             create_group(GROUP, "alice", &[&user]),
         ] {
-            assert_eq!(shard.done(command), Ok(false));
-            shard.pump();
+            assert_eq!(shard.execute(command), Ok(false));
+            shard.relay_outbox();
         }
         shard.now_ms += days * DAY_MS;
         let late = SendItem {
             sent_at_ms: shard.now_ms,
             ..item(1)
         };
-        assert_eq!(shard.say("alice", PHONE, late), Ok(Status::Accepted));
-        assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-        assert_eq!(register(&mut shard, right(1, 9)), Ok(2));
+        assert_eq!(shard.send_one("alice", PHONE, late), Ok(Status::Accepted));
+        assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
+        assert_eq!(register(&mut shard, with_correct_pin(1, 9)), Ok(2));
 
-        let read = shard.read();
-        let left = [
+        let read = shard.reader();
+        let retained = [
             !read.contacts(PHONE).unwrap().is_empty(),
             !read.blocked(PHONE).unwrap().is_empty(),
             !read.profile(PHONE).unwrap().name.is_empty(),
             !read.memberships(PHONE).unwrap().is_empty(),
             !shard.seqs(PHONE).is_empty(),
         ];
-        assert_eq!(left, [!is_fresh; 5], "after {days} days");
+        assert_eq!(retained, [!is_fresh; 5], "after {days} days");
         let user = shard.user(PHONE);
         assert_eq!((user.devices.len(), user.suspended), (1, false));
         assert_eq!(user.incarnation, 1 + u64::from(is_fresh));
-        let former = shard.read().former_device(PHONE, 1).unwrap().unwrap();
+        let former = shard.reader().former_device(PHONE, 1).unwrap().unwrap();
         assert_eq!(former.reason(), Code::RegisteredElsewhere);
-        shard.pump();
-        let members = shard.read().group("group.friends").unwrap().1;
+        shard.relay_outbox();
+        let members = shard.reader().group("group.friends").unwrap().1;
         assert_eq!(members.len(), 2 - usize::from(is_fresh));
     }
 }
 
 /// Regression: support removed a stolen phone and the forgotten lock, and the next registration erased the account.
 #[test]
-fn an_account_survives_the_removal_of_its_phone_and_lock() {
-    let mut shard = locked_up();
-    assert_eq!(shard.done(remove_device(PHONE, "phone")), Ok(false));
-    assert_eq!(shard.done(set_lock(0, "", "")), Ok(false));
-    assert_eq!(ask(&mut shard, 1, 1), Ok(()));
-    assert_eq!(register(&mut shard, right(1, 9)), Ok(2));
+fn account_survives_removal_of_phone_and_lock() {
+    let mut shard = locked_shard();
+    assert_eq!(shard.execute(remove_device(PHONE, "phone")), Ok(false));
+    assert_eq!(shard.execute(set_lock(0, "", "")), Ok(false));
+    assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
+    assert_eq!(register(&mut shard, with_correct_pin(1, 9)), Ok(2));
     assert_eq!(shard.user(PHONE).incarnation, 1);
 }
 
 #[test]
-fn a_day_after_the_last_request_nothing_is_left_of_the_number() {
+fn sign_up_state_is_deleted_one_day_after_last_request() {
     let mut shard = Shard::empty();
-    assert_eq!(ask(&mut shard, 1, 1), Ok(()));
+    assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
     shard.now_ms += DAY_MS / 2;
-    assert_eq!(ask(&mut shard, 2, 1), Ok(()));
+    assert_eq!(request_pin(&mut shard, 2, 1), Ok(()));
     shard.now_ms += DAY_MS / 2;
     shard.run_jobs();
     assert_eq!(jobs(&shard).len(), 1, "the younger request still counts");
@@ -407,14 +430,14 @@ fn a_day_after_the_last_request_nothing_is_left_of_the_number() {
     shard.run_jobs();
     let rows = shard.rows();
     let kinds = rows.iter().map(|(key, _)| Key::decode(Column::State, key));
-    let kinds: Vec<_> = kinds.map(|key| key.unwrap().what()).collect();
+    let kinds: Vec<_> = kinds.map(|key| key.unwrap().kind_name()).collect();
     assert_eq!(kinds, ["applied state"]);
 }
 
 #[test]
-fn a_text_is_tried_again_until_its_pin_expires() {
+fn sms_is_retried_until_pin_expires() {
     let mut shard = Shard::empty();
-    assert_eq!(ask(&mut shard, 1, 1), Ok(()));
+    assert_eq!(request_pin(&mut shard, 1, 1), Ok(()));
     let finish = |job, after_ms| {
         Command::FinishJob(FinishJob {
             job: Some(job),
@@ -424,13 +447,13 @@ fn a_text_is_tried_again_until_its_pin_expires() {
     };
     let (first, _) = jobs(&shard)[0];
     for _ in 0..2 {
-        assert_eq!(shard.done(finish(first, 5_000)), Ok(false));
-        let (again, job) = jobs(&shard)[0].clone();
-        assert_eq!((again.due_ms, job.failures), (NOON_MS + 5_000, 1));
+        assert_eq!(shard.execute(finish(first, 5_000)), Ok(false));
+        let (retry, job) = jobs(&shard)[0].clone();
+        assert_eq!((retry.due_ms, job.failures), (NOON_MS + 5_000, 1));
     }
-    let (again, _) = jobs(&shard)[0];
-    assert_eq!(shard.done(finish(again, PIN_VALID_MS)), Ok(false));
+    let (retry, _) = jobs(&shard)[0];
+    assert_eq!(shard.execute(finish(retry, PIN_TTL_MS)), Ok(false));
     assert_eq!(jobs(&shard).len(), 1, "only the number's cleanup is left");
     let (cleanup, _) = jobs(&shard)[0];
-    assert_eq!(shard.done(finish(cleanup, 0)), Err(Code::Invalid));
+    assert_eq!(shard.execute(finish(cleanup, 0)), Err(Code::Invalid));
 }

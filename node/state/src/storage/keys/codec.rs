@@ -5,7 +5,7 @@ use roost_base::types::{DeviceId, ReplicaId, ShardId, UserHash};
 use roost_proto::v1::Status;
 use smallvec::SmallVec;
 
-use super::{Home, Key, SentId};
+use super::{DedupKey, Home, Key};
 use crate::storage::{Column, Error};
 
 /// The ordinals of the kinds. Frozen: an ordinal is never reused for another kind.
@@ -15,7 +15,7 @@ pub(super) mod ordinal {
     pub(in super::super) const REPLICA: u8 = 3;
     pub(in super::super) const CLUSTER_CACHE: u8 = 4;
     pub(in super::super) const SYNC_MARK: u8 = 5;
-    pub(in super::super) const DELETED: u8 = 6;
+    pub(in super::super) const DELETED_RANGE: u8 = 6;
 
     pub(in super::super) const VOTE: u8 = 1;
     pub(in super::super) const PURGED: u8 = 2;
@@ -26,9 +26,9 @@ pub(super) mod ordinal {
     pub(in super::super) const USER: u8 = 3;
     pub(in super::super) const ENTRY: u8 = 4;
     pub(in super::super) const EXPIRY: u8 = 5;
-    pub(in super::super) const SENT_ID: u8 = 6;
+    pub(in super::super) const DEDUP_ENTRY: u8 = 6;
     pub(in super::super) const SENDER: u8 = 7;
-    pub(in super::super) const SENDER_USE: u8 = 8;
+    pub(in super::super) const DEDUP_USAGE: u8 = 8;
     pub(in super::super) const READ_MARK: u8 = 9;
     pub(in super::super) const RECEIPT: u8 = 10;
     pub(in super::super) const RECEIPT_INDEX: u8 = 11;
@@ -51,10 +51,10 @@ pub(super) mod ordinal {
     pub(in super::super) const ITEM: u8 = 28;
     pub(in super::super) const GROUP: u8 = 29;
     pub(in super::super) const MEMBER: u8 = 30;
-    pub(in super::super) const GROUP_TICKS: u8 = 31;
+    pub(in super::super) const GROUP_RECEIPTS: u8 = 31;
     pub(in super::super) const MEMBERSHIP: u8 = 32;
     pub(in super::super) const MEDIA: u8 = 33;
-    pub(in super::super) const TEXT: u8 = 34;
+    pub(in super::super) const MESSAGE_INDEX: u8 = 34;
     pub(in super::super) const INVITER_SHARE: u8 = 35;
     pub(in super::super) const SENT_FILE: u8 = 36;
     pub(in super::super) const LOOKUPS: u8 = 37;
@@ -71,7 +71,7 @@ impl<'a> Key<'a> {
             | Self::Replica(_)
             | Self::ClusterCache
             | Self::SyncMark
-            | Self::Deleted(..) => Column::Node,
+            | Self::DeletedRange(..) => Column::Node,
             Self::Vote(_) | Self::Purged(_) | Self::LogEntry(..) => Column::Log,
             _ => Column::State,
         }
@@ -79,14 +79,14 @@ impl<'a> Key<'a> {
 
     /// The name of the kind of row, for errors. Never the row's content.
     #[must_use]
-    pub fn what(&self) -> &'static str {
+    pub fn kind_name(&self) -> &'static str {
         match self {
             Self::Identity => "node identity",
             Self::Plan => "cluster plan",
             Self::Replica(_) => "replica record",
             Self::ClusterCache => "cached cluster state",
             Self::SyncMark => "sync mark",
-            Self::Deleted(..) => "note of a deletion",
+            Self::DeletedRange(..) => "note of a deletion",
             Self::Vote(_) => "vote",
             Self::Purged(_) => "purge marker",
             Self::LogEntry(..) => "log entry",
@@ -95,7 +95,7 @@ impl<'a> Key<'a> {
             Self::User(..) => "user",
             Self::Entry(..) => "queue entry",
             Self::Expiry(..) => "expiry row",
-            Self::SentId(..) => "remembered id",
+            Self::DedupEntry(..) => "remembered id",
             Self::Sender(..) => "sender",
             Self::DedupUsage(..) => "sender use",
             Self::ReadMark(..) => "read mark",
@@ -121,10 +121,10 @@ impl<'a> Key<'a> {
             Self::Item(..) => "published item",
             Self::Group(..) => "group",
             Self::Member(..) => "member",
-            Self::GroupTicks(..) => "ticks",
+            Self::GroupReceipts(..) => "ticks",
             Self::Membership(..) => "membership",
             Self::Media(..) => "media",
-            Self::Text(..) => "place of a text",
+            Self::MessageIndex(..) => "place of a text",
             Self::InviterShare(..) => "inviter's share",
             Self::SentFile(..) => "file of a message",
             Self::MessageId(..) => "id for a webhook",
@@ -147,9 +147,9 @@ impl<'a> Key<'a> {
             Self::Replica(replica) => Writer::node(o::REPLICA).u64(replica.0),
             Self::ClusterCache => Writer::node(o::CLUSTER_CACHE),
             Self::SyncMark => Writer::node(o::SYNC_MARK),
-            Self::Deleted(column, start) => Writer::node(o::DELETED)
+            Self::DeletedRange(column, start) => Writer::node(o::DELETED_RANGE)
                 .u8(column_number(column))
-                .sized(start),
+                .length_prefixed(start),
 
             Self::Vote(replica) => Writer::log(replica, o::VOTE),
             Self::Purged(replica) => Writer::log(replica, o::PURGED),
@@ -162,18 +162,18 @@ impl<'a> Key<'a> {
             Self::Expiry(home, due_ms, user) => {
                 Writer::state(home, o::EXPIRY).u64(due_ms).text(user)
             }
-            Self::SentId(home, sent) => Writer::state(home, o::SENT_ID)
-                .u32(sent.day)
-                .hash(sent.sender)
-                .u32(sent.device.0)
-                .u8(sent.part)
-                .hash(sent.recipient)
-                .text(sent.id),
+            Self::DedupEntry(home, dedup) => Writer::state(home, o::DEDUP_ENTRY)
+                .u32(dedup.day)
+                .hash(dedup.sender)
+                .u32(dedup.device.0)
+                .u8(dedup.segment)
+                .hash(dedup.recipient)
+                .text(dedup.id),
             Self::Sender(home, recipient, sender, device) => Writer::state(home, o::SENDER)
                 .hash(recipient)
                 .hash(sender)
                 .u32(device.0),
-            Self::DedupUsage(home, sender, device) => Writer::state(home, o::SENDER_USE)
+            Self::DedupUsage(home, sender, device) => Writer::state(home, o::DEDUP_USAGE)
                 .hash(sender)
                 .u32(device.0),
             Self::ReadMark(home, reader, sender) => {
@@ -229,32 +229,36 @@ impl<'a> Key<'a> {
             Self::Member(home, group, number) => {
                 Writer::state(home, o::MEMBER).text(group).u64(number)
             }
-            Self::GroupTicks(home, group, seq) => {
-                Writer::state(home, o::GROUP_TICKS).text(group).u64(seq)
+            Self::GroupReceipts(home, group, seq) => {
+                Writer::state(home, o::GROUP_RECEIPTS).text(group).u64(seq)
             }
             Self::Media(home, user, id) => Writer::state(home, o::MEDIA).text(user).text(id),
             Self::Membership(home, user, group) => {
                 Writer::state(home, o::MEMBERSHIP).text(user).text(group)
             }
-            Self::Text(home, user, conversation, place, is_edit) => Writer::state(home, o::TEXT)
-                .text(user)
-                .hash(conversation)
-                .u64(place)
-                .u8(is_edit.into()),
+            Self::MessageIndex(home, user, conversation, conversation_seq, is_edit) => {
+                Writer::state(home, o::MESSAGE_INDEX)
+                    .text(user)
+                    .hash(conversation)
+                    .u64(conversation_seq)
+                    .u8(is_edit.into())
+            }
             Self::InviterShare(home, user, inviter) => Writer::state(home, o::INVITER_SHARE)
                 .text(user)
                 .hash(inviter),
-            Self::MessageId(home, user, page, conversation, place) => {
+            Self::MessageId(home, user, page, conversation, conversation_seq) => {
                 Writer::state(home, o::MESSAGE_ID)
                     .text(user)
                     .u64(page)
                     .hash(conversation)
-                    .u64(place)
+                    .u64(conversation_seq)
             }
-            Self::SentFile(home, user, conversation, place) => Writer::state(home, o::SENT_FILE)
-                .text(user)
-                .hash(conversation)
-                .u64(place),
+            Self::SentFile(home, user, conversation, conversation_seq) => {
+                Writer::state(home, o::SENT_FILE)
+                    .text(user)
+                    .hash(conversation)
+                    .u64(conversation_seq)
+            }
         }
         .0
     }
@@ -267,7 +271,7 @@ impl<'a> Key<'a> {
         let mut reader = Reader(bytes);
         Self::read(column, &mut reader)
             .filter(|_| reader.0.is_empty())
-            .ok_or_else(|| not_a(column_what(column)))
+            .ok_or_else(|| unknown_layout_error(column_key_name(column)))
     }
 
     fn read(column: Column, reader: &mut Reader<'a>) -> Option<Self> {
@@ -285,7 +289,9 @@ impl<'a> Key<'a> {
             ordinal::REPLICA => Self::Replica(ReplicaId(reader.u64()?)),
             ordinal::CLUSTER_CACHE => Self::ClusterCache,
             ordinal::SYNC_MARK => Self::SyncMark,
-            ordinal::DELETED => Self::Deleted(reader.column()?, reader.sized()?),
+            ordinal::DELETED_RANGE => {
+                Self::DeletedRange(reader.column()?, reader.length_prefixed()?)
+            }
             _ => return None,
         })
     }
@@ -311,19 +317,19 @@ impl<'a> Key<'a> {
             ordinal::USER => Self::User(home, r.text()?),
             ordinal::ENTRY => Self::Entry(home, r.text()?, r.u64()?),
             ordinal::EXPIRY => Self::Expiry(home, r.u64()?, r.text()?),
-            ordinal::SENT_ID => Self::SentId(
+            ordinal::DEDUP_ENTRY => Self::DedupEntry(
                 home,
-                SentId {
+                DedupKey {
                     day: r.u32()?,
                     sender: r.hash()?,
                     device: DeviceId(r.u32()?),
-                    part: r.u8()?,
+                    segment: r.u8()?,
                     recipient: r.hash()?,
                     id: r.text()?,
                 },
             ),
             ordinal::SENDER => Self::Sender(home, r.hash()?, r.hash()?, DeviceId(r.u32()?)),
-            ordinal::SENDER_USE => Self::DedupUsage(home, r.hash()?, DeviceId(r.u32()?)),
+            ordinal::DEDUP_USAGE => Self::DedupUsage(home, r.hash()?, DeviceId(r.u32()?)),
             ordinal::READ_MARK => Self::ReadMark(home, r.text()?, r.hash()?),
             ordinal::RECEIPT => Self::Receipt(home, r.text()?, r.u64()?),
             ordinal::RECEIPT_INDEX => Self::ReceiptIndex(home, r.text()?, r.hash()?, r.status()?),
@@ -349,10 +355,12 @@ impl<'a> Key<'a> {
             ordinal::ITEM => Self::Item(home, r.text()?, r.text()?, r.text()?),
             ordinal::GROUP => Self::Group(home, r.text()?),
             ordinal::MEMBER => Self::Member(home, r.text()?, r.u64()?),
-            ordinal::GROUP_TICKS => Self::GroupTicks(home, r.text()?, r.u64()?),
+            ordinal::GROUP_RECEIPTS => Self::GroupReceipts(home, r.text()?, r.u64()?),
             ordinal::MEMBERSHIP => Self::Membership(home, r.text()?, r.text()?),
             ordinal::MEDIA => Self::Media(home, r.text()?, r.text()?),
-            ordinal::TEXT => Self::Text(home, r.text()?, r.hash()?, r.u64()?, r.flag()?),
+            ordinal::MESSAGE_INDEX => {
+                Self::MessageIndex(home, r.text()?, r.hash()?, r.u64()?, r.flag()?)
+            }
             ordinal::INVITER_SHARE => Self::InviterShare(home, r.text()?, r.hash()?),
             ordinal::MESSAGE_ID => Self::MessageId(home, r.text()?, r.u64()?, r.hash()?, r.u64()?),
             ordinal::SENT_FILE => Self::SentFile(home, r.text()?, r.hash()?, r.u64()?),
@@ -361,7 +369,7 @@ impl<'a> Key<'a> {
     }
 }
 
-fn column_what(column: Column) -> &'static str {
+fn column_key_name(column: Column) -> &'static str {
     match column {
         Column::Node => "key of the node column",
         Column::Log => "key of the log column",
@@ -378,9 +386,9 @@ fn column_number(column: Column) -> u8 {
     }
 }
 
-fn not_a(what: &'static str) -> Error {
+fn unknown_layout_error(row_kind: &'static str) -> Error {
     Error::Corrupt {
-        what,
+        what: row_kind,
         detail: "no known layout matches".to_owned(),
     }
 }
@@ -440,7 +448,7 @@ impl Writer {
     }
 
     /// Any bytes, after their length.
-    fn sized(self, bytes: &[u8]) -> Self {
+    fn length_prefixed(self, bytes: &[u8]) -> Self {
         let length = u16::try_from(bytes.len()).expect("keys are short");
         let mut writer = self;
         writer.0.extend_from_slice(&length.to_be_bytes());
@@ -496,7 +504,7 @@ impl<'a> Reader<'a> {
         self.array().map(UserHash)
     }
 
-    fn sized(&mut self) -> Option<&'a [u8]> {
+    fn length_prefixed(&mut self) -> Option<&'a [u8]> {
         let length = self.array().map(u16::from_be_bytes)?;
         let (bytes, rest) = self.0.split_at_checked(length.into())?;
         self.0 = rest;

@@ -16,12 +16,12 @@ use roost_proto::v1::Status;
 
 pub use self::codec::KeyBytes;
 pub use self::ranges::{
-    blocks_of, contacts_of, deletions, entries_all, entries_of, entries_of_user, expiry_until,
-    former_devices_of, home_range, inbound_marks, is_set_once, is_user, items_of, jobs_until,
-    log_entries, media, media_of, memberships_of, naming_row, outbox_heads, outbox_index_of,
+    all_entries, blocks_of, contacts_of, dedup_entries_before, dedup_entries_of_day,
+    dedup_entries_of_segment, dedup_usages, deleted_ranges, entries_of, entries_of_user,
+    expiry_until, former_devices_of, home_range, inbound_marks, is_user, is_write_once, items_of,
+    jobs_until, log_entries, media, media_of, memberships_of, outbox_heads, outbox_index_of,
     outbox_of, receipts_of, replica_log_range, replica_state_range, replicas, rows_of_user,
-    sender_uses, senders, senders_of, sent_ids_before, sent_ids_of_day, sent_ids_of_part,
-    series_of, timed_rows_of_home, topics_of, trims, users,
+    senders, senders_of, series_of, time_ordered_rows, topics_of, trims, user_data_row, users,
 };
 use super::Column;
 
@@ -53,7 +53,7 @@ pub enum Key<'a> {
     SyncMark,
     /// Node, `6 column(1) length(2) start`: the end of a range in which rows with messages were deleted. Until no file
     /// holds these rows any more. Written by the store itself.
-    Deleted(Column, &'a [u8]),
+    DeletedRange(Column, &'a [u8]),
 
     /// Log, `R 1`: the vote (raft codec). Overwritten; synced before it is answered.
     Vote(ReplicaId),
@@ -74,7 +74,7 @@ pub enum Key<'a> {
     Expiry(Home, u64, &'a str),
     /// State, `R G 6 day(4) #sender device(4) part(1) #recipient id`: `storage.DedupEntry`. Until its day leaves the window,
     /// or until its sender device has sent too many newer ids.
-    SentId(Home, SentId<'a>),
+    DedupEntry(Home, DedupKey<'a>),
     /// State, `R G 7 #recipient #sender device(4)`: `storage.Sender`. Until its last day leaves the window.
     Sender(Home, UserHash, UserHash, DeviceId),
     /// State, `R G 8 #sender device(4)`: `storage.DedupUsage`. As Sender.
@@ -127,7 +127,7 @@ pub enum Key<'a> {
     /// State, `R G 30 group number`: `storage.MemberRow`. While the user is a member.
     Member(Home, &'a str, u64),
     /// State, `R G 31 group seq`: `storage.GroupReceipts`. For 30 days, at most [`TICKS_MAX`](crate::shard::groups::group_receipts::TICKS_MAX) in a group.
-    GroupTicks(Home, &'a str, u64),
+    GroupReceipts(Home, &'a str, u64),
     /// State, `R G 32 user group`: `storage.MembershipRow`. While the user is a member.
     Membership(Home, &'a str, &'a str),
     /// State, `R G 33 user id`: `storage.Media`. Until the file's time is over or its owner deletes it; `AccountRow.media_bytes`
@@ -135,7 +135,7 @@ pub enum Key<'a> {
     Media(Home, &'a str, &'a str),
     /// State, `R G 34 user #conversation place(8) is_edit(1)`: `storage.Number`, the seq of the entry that has the text of the message
     /// with this place in the conversation, or its newest edit. While the entry is in the user's queue.
-    Text(Home, &'a str, UserHash, u64, bool),
+    MessageIndex(Home, &'a str, UserHash, u64, bool),
     /// State, `R G 35 user #inviter`: `storage.Number`, to how many groups of the user this inviter has added it. While there are any.
     InviterShare(Home, &'a str, UserHash),
     /// State, `R G 36 user #conversation place(8)`: `storage.SentFile`, the file of the user's message at this place. While the file exists.
@@ -148,7 +148,7 @@ pub enum Key<'a> {
 
 /// The parts of a remembered id's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SentId<'a> {
+pub struct DedupKey<'a> {
     /// Day of acceptance since the Unix epoch, in shard time.
     pub day: u32,
     /// The sender.
@@ -156,7 +156,7 @@ pub struct SentId<'a> {
     /// The sender's device.
     pub device: DeviceId,
     /// The ids of one part are deleted together.
-    pub part: u8,
+    pub segment: u8,
     /// The user whose queue holds the message.
     pub recipient: UserHash,
     /// The id that the client gave the message.

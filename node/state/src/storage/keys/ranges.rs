@@ -20,8 +20,8 @@ pub fn replicas() -> Range<Bytes> {
 
 /// Node column: deleted ranges whose rows may still be in files.
 #[must_use]
-pub fn deletions() -> Range<Bytes> {
-    prefix(Writer::node(ordinal::DELETED))
+pub fn deleted_ranges() -> Range<Bytes> {
+    prefix(Writer::node(ordinal::DELETED_RANGE))
 }
 
 /// Log column: vote, purge marker and log of a replica.
@@ -53,7 +53,7 @@ pub fn home_range(home: Home) -> Range<Bytes> {
 pub fn users(home: Home, after: Option<&str>) -> Range<Bytes> {
     let all = prefix(Writer::state(home, ordinal::USER));
     match after {
-        Some(user) => behind(Writer::state(home, ordinal::USER).text(user))..all.end,
+        Some(user) => successor(Writer::state(home, ordinal::USER).text(user))..all.end,
         None => all,
     }
 }
@@ -73,7 +73,7 @@ pub fn entries_of_user(home: Home, user: &str) -> Range<Bytes> {
 /// Whether a row of this key is set only once and deleted only once: an entry, a receipt or an outbox row. Their numbers
 /// are never used again, and the shard's state machine never overwrites them.
 #[must_use]
-pub fn is_set_once(key: &[u8]) -> bool {
+pub fn is_write_once(key: &[u8]) -> bool {
     let kind = key.get(HOME_BYTES);
     kind.is_some_and(|kind| [ordinal::ENTRY, ordinal::RECEIPT, ordinal::OUTBOX].contains(kind))
 }
@@ -83,16 +83,16 @@ pub fn is_set_once(key: &[u8]) -> bool {
 #[must_use]
 pub fn series_of(key: &Bytes) -> Option<Range<Bytes>> {
     let start = key.len().checked_sub(size_of::<u64>())?;
-    is_set_once(key).then(|| key.slice(..start)..after(&key[..start]))
+    is_write_once(key).then(|| key.slice(..start)..prefix_end(&key[..start]))
 }
 
 /// The range of this key alone, if the key or the value of such a row names a user, and the row may be deleted before the
 /// user's account: a block, a contact, a topic, a published item, a member of a group, a
 /// membership, a file or a job.
 #[must_use]
-pub fn naming_row(key: &Bytes) -> Option<Range<Bytes>> {
+pub fn user_data_row(key: &Bytes) -> Option<Range<Bytes>> {
     let kind = key.get(HOME_BYTES)?;
-    let naming = [
+    let kinds = [
         ordinal::BLOCK,
         ordinal::CONTACT,
         ordinal::JOB,
@@ -102,7 +102,7 @@ pub fn naming_row(key: &Bytes) -> Option<Range<Bytes>> {
         ordinal::MEMBERSHIP,
         ordinal::MEDIA,
     ];
-    naming
+    kinds
         .contains(kind)
         .then(|| key.clone()..[&key[..], &[0]].concat().into())
 }
@@ -128,10 +128,10 @@ pub fn rows_of_user(home: Home, user: &str) -> [Range<Bytes>; 24] {
         ordinal::ITEM,
         ordinal::GROUP,
         ordinal::MEMBER,
-        ordinal::GROUP_TICKS,
+        ordinal::GROUP_RECEIPTS,
         ordinal::MEMBERSHIP,
         ordinal::MEDIA,
-        ordinal::TEXT,
+        ordinal::MESSAGE_INDEX,
         ordinal::INVITER_SHARE,
         ordinal::SENT_FILE,
         ordinal::LOOKUPS,
@@ -148,17 +148,17 @@ pub fn is_user(key: &[u8]) -> bool {
 
 /// All expiry rows and all jobs of the state that holds this key. Their keys begin with a time, and may name any user.
 #[must_use]
-pub fn timed_rows_of_home(key: &[u8]) -> [Range<Bytes>; 2] {
+pub fn time_ordered_rows(key: &[u8]) -> [Range<Bytes>; 2] {
     [ordinal::EXPIRY, ordinal::JOB].map(|kind| {
         let start = [&key[..HOME_BYTES], &[kind]].concat();
-        let end = after(&start);
+        let end = prefix_end(&start);
         start.into()..end
     })
 }
 
 /// All entries of all users.
 #[must_use]
-pub fn entries_all(home: Home) -> Range<Bytes> {
+pub fn all_entries(home: Home) -> Range<Bytes> {
     prefix(Writer::state(home, ordinal::ENTRY))
 }
 
@@ -174,32 +174,32 @@ pub fn expiry_until(home: Home, due_ms: u64) -> Range<Bytes> {
 
 /// Remembered ids of one day.
 #[must_use]
-pub fn sent_ids_of_day(home: Home, day: u32) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::SENT_ID).u32(day))
+pub fn dedup_entries_of_day(home: Home, day: u32) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::DEDUP_ENTRY).u32(day))
 }
 
 /// Remembered ids of all days before this one.
 #[must_use]
-pub fn sent_ids_before(home: Home, day: u32) -> Range<Bytes> {
-    let kind = || Writer::state(home, ordinal::SENT_ID);
+pub fn dedup_entries_before(home: Home, day: u32) -> Range<Bytes> {
+    let kind = || Writer::state(home, ordinal::DEDUP_ENTRY);
     kind().finish()..kind().u32(day).finish()
 }
 
 /// Remembered ids of one sender device that are deleted together.
 #[must_use]
-pub fn sent_ids_of_part(
+pub fn dedup_entries_of_segment(
     home: Home,
     day: u32,
     sender: UserHash,
     device: DeviceId,
-    part: u8,
+    segment: u8,
 ) -> Range<Bytes> {
     prefix(
-        Writer::state(home, ordinal::SENT_ID)
+        Writer::state(home, ordinal::DEDUP_ENTRY)
             .u32(day)
             .hash(sender)
             .u32(device.0)
-            .u8(part),
+            .u8(segment),
     )
 }
 
@@ -218,15 +218,15 @@ pub fn senders_of(home: Home, recipient: UserHash, sender: UserHash) -> Range<By
 
 /// The use rows of all sender devices.
 #[must_use]
-pub fn sender_uses(home: Home) -> Range<Bytes> {
-    prefix(Writer::state(home, ordinal::SENDER_USE))
+pub fn dedup_usages(home: Home) -> Range<Bytes> {
+    prefix(Writer::state(home, ordinal::DEDUP_USAGE))
 }
 
 /// Receipts of a user after a revision.
 #[must_use]
 pub fn receipts_of(home: Home, user: &str, after_revision: u64) -> Range<Bytes> {
     let of_user = || Writer::state(home, ordinal::RECEIPT).text(user);
-    behind(of_user().u64(after_revision))..prefix(of_user()).end
+    successor(of_user().u64(after_revision))..prefix(of_user()).end
 }
 
 /// Outbox rows for a destination, from this number on.
@@ -290,7 +290,7 @@ pub fn media(home: Home, after: Option<(&str, &str)>) -> Range<Bytes> {
     let all = prefix(Writer::state(home, ordinal::MEDIA));
     match after {
         Some((user, id)) => {
-            behind(Writer::state(home, ordinal::MEDIA).text(user).text(id))..all.end
+            successor(Writer::state(home, ordinal::MEDIA).text(user).text(id))..all.end
         }
         None => all,
     }
@@ -303,7 +303,7 @@ pub fn media_of(home: Home, user: &str, after: &str) -> Range<Bytes> {
     let all = prefix(of_user());
     match after {
         "" => all,
-        id => behind(of_user().text(id))..all.end,
+        id => successor(of_user().text(id))..all.end,
     }
 }
 
@@ -332,29 +332,29 @@ pub fn jobs_until(home: Home, due_ms: u64) -> Range<Bytes> {
 /// Everything that starts with these bytes.
 fn prefix(start: Writer) -> Range<Bytes> {
     let start = start.finish();
-    let end = after(&start);
+    let end = prefix_end(&start);
     start..end
 }
 
 /// The first key after everything that starts with these bytes.
-fn after(start: &[u8]) -> Bytes {
+fn prefix_end(start: &[u8]) -> Bytes {
     match start.iter().rposition(|&byte| byte != u8::MAX) {
         Some(last) => {
             let mut end = BytesMut::from(&start[..=last]);
             end[last] += 1;
             end.freeze()
         }
-        None => behind_all(),
+        None => max_key(),
     }
 }
 
 /// The first possible key after this one.
-fn behind(key: Writer) -> Bytes {
+fn successor(key: Writer) -> Bytes {
     key.u8(0).finish()
 }
 
 /// Greater than every key, because the kind's ordinal is never 0xff.
-fn behind_all() -> Bytes {
+fn max_key() -> Bytes {
     let mut end = BytesMut::new();
     end.put_bytes(u8::MAX, 16);
     end.freeze()

@@ -26,11 +26,11 @@ fn hash(text: &str) -> UserHash {
 /// The bytes of one key of every variant. **Frozen**: if a line has to change, existing data on disk is lost.
 #[test]
 fn layouts_are_frozen() {
-    let sent = SentId {
+    let dedup = DedupKey {
         day: 7,
         sender: hash("s"),
         device: DeviceId(4),
-        part: 5,
+        segment: 5,
         recipient: hash("r"),
         id: "i",
     };
@@ -41,7 +41,7 @@ fn layouts_are_frozen() {
         (Key::Replica(r), "03 0000000000000102"),
         (Key::ClusterCache, "04"),
         (Key::SyncMark, "05"),
-        (Key::Deleted(Column::State, b"k"), "06 02 0001 6b"),
+        (Key::DeletedRange(Column::State, b"k"), "06 02 0001 6b"),
         (Key::Vote(r), "0000000000000102 01"),
         (Key::Purged(r), "0000000000000102 02"),
         (Key::LogEntry(r, 9), "0000000000000102 03 0000000000000009"),
@@ -57,7 +57,7 @@ fn layouts_are_frozen() {
             "0000000000000102 00000003 05 0000000000000009 7500",
         ),
         (
-            Key::SentId(h, sent),
+            Key::DedupEntry(h, dedup),
             "0000000000000102 00000003 06 00000007 73000000000000000000000000000000 00000004 05 72000000000000000000000000000000 6900",
         ),
         (
@@ -142,7 +142,7 @@ fn layouts_are_frozen() {
             "0000000000000102 00000003 1e 6700 0000000000000002",
         ),
         (
-            Key::GroupTicks(h, "g", 2),
+            Key::GroupReceipts(h, "g", 2),
             "0000000000000102 00000003 1f 6700 0000000000000002",
         ),
         (
@@ -154,7 +154,7 @@ fn layouts_are_frozen() {
             "0000000000000102 00000003 21 7500 6900",
         ),
         (
-            Key::Text(h, "u", hash("c"), 9, true),
+            Key::MessageIndex(h, "u", hash("c"), 9, true),
             "0000000000000102 00000003 22 7500 63000000000000000000000000000000 0000000000000009 01",
         ),
         (
@@ -175,7 +175,7 @@ fn layouts_are_frozen() {
         assert_eq!(to_hex(&key.encode()), hex.replace(' ', ""), "{key:?}");
         assert_eq!(Key::decode(key.column(), &key.encode()).unwrap(), *key);
     }
-    let kinds: BTreeSet<&str> = golden.iter().map(|(key, _)| key.what()).collect();
+    let kinds: BTreeSet<&str> = golden.iter().map(|(key, _)| key.kind_name()).collect();
     assert_eq!(kinds.len(), golden.len(), "each kind has a name of its own");
 }
 
@@ -224,13 +224,13 @@ impl Parts {
             10 => Key::User(h, a),
             11 => Key::Entry(h, a, self.number),
             12 => Key::Expiry(h, self.number, a),
-            13 => Key::SentId(
+            13 => Key::DedupEntry(
                 h,
-                SentId {
+                DedupKey {
                     day: self.small,
                     sender: hash(b),
                     device: self.device,
-                    part: self.number as u8,
+                    segment: self.number as u8,
                     recipient: hash(a),
                     id: c,
                 },
@@ -246,7 +246,7 @@ impl Parts {
             22 => Key::InboundMark(h, shard),
             23 => Key::Trim(h, a),
             24 => Key::Cluster(h),
-            25 => Key::Deleted(Column::Log, a.as_bytes()),
+            25 => Key::DeletedRange(Column::Log, a.as_bytes()),
             26 => Key::QueueShare(h, a, hash(b)),
             27 => Key::AccountRow(h, a),
             28 => Key::Block(h, a, b),
@@ -260,10 +260,10 @@ impl Parts {
             36 => Key::Item(h, a, b, c),
             37 => Key::Group(h, a),
             38 => Key::Member(h, a, self.number),
-            39 => Key::GroupTicks(h, a, self.number),
+            39 => Key::GroupReceipts(h, a, self.number),
             40 => Key::Membership(h, a, b),
             41 => Key::Media(h, a, b),
-            42 => Key::Text(h, a, hash(b), self.number, self.small % 2 == 1),
+            42 => Key::MessageIndex(h, a, hash(b), self.number, self.small % 2 == 1),
             43 => Key::InviterShare(h, a, hash(b)),
             44 => Key::SentFile(h, a, hash(b), self.number),
             45 => Key::Lookups(h, a),
@@ -283,7 +283,7 @@ enum Part<'a> {
     User(UserHash),
 }
 
-fn logical<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
+fn logical_order<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
     use Part::{Bytes as B, Number as N, Text as T, User as U};
     let state = |home: Home, kind: u64, rest: Vec<Part<'a>>| {
         let head = [N(home.replica.0), N(home.generation.into()), N(kind)];
@@ -296,7 +296,7 @@ fn logical<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::Replica(r) => vec![N(3), N(r.0)],
         Key::ClusterCache => vec![N(4)],
         Key::SyncMark => vec![N(5)],
-        Key::Deleted(_, start) => vec![N(6), N(1), N(start.len() as u64), B(start)],
+        Key::DeletedRange(_, start) => vec![N(6), N(1), N(start.len() as u64), B(start)],
         Key::Vote(r) => vec![N(r.0), N(1)],
         Key::Purged(r) => vec![N(r.0), N(2)],
         Key::LogEntry(r, index) => vec![N(r.0), N(3), N(index)],
@@ -305,14 +305,14 @@ fn logical<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::User(h, a) => state(h, 3, vec![T(a)]),
         Key::Entry(h, a, n) => state(h, 4, vec![T(a), N(n)]),
         Key::Expiry(h, n, a) => state(h, 5, vec![N(n), T(a)]),
-        Key::SentId(h, s) => state(
+        Key::DedupEntry(h, s) => state(
             h,
             6,
             vec![
                 N(s.day.into()),
                 U(s.sender),
                 N(s.device.0.into()),
-                N(s.part.into()),
+                N(s.segment.into()),
                 U(s.recipient),
                 T(s.id),
             ],
@@ -342,10 +342,10 @@ fn logical<'a>(key: &Key<'a>) -> Vec<Part<'a>> {
         Key::Item(h, a, b, c) => state(h, 28, vec![T(a), T(b), T(c)]),
         Key::Group(h, a) => state(h, 29, vec![T(a)]),
         Key::Member(h, a, n) => state(h, 30, vec![T(a), N(n)]),
-        Key::GroupTicks(h, a, n) => state(h, 31, vec![T(a), N(n)]),
+        Key::GroupReceipts(h, a, n) => state(h, 31, vec![T(a), N(n)]),
         Key::Membership(h, a, b) => state(h, 32, vec![T(a), T(b)]),
         Key::Media(h, a, b) => state(h, 33, vec![T(a), T(b)]),
-        Key::Text(h, a, b, n, edit) => state(h, 34, vec![T(a), U(b), N(n), N(edit.into())]),
+        Key::MessageIndex(h, a, b, n, edit) => state(h, 34, vec![T(a), U(b), N(n), N(edit.into())]),
         Key::InviterShare(h, a, b) => state(h, 35, vec![T(a), U(b)]),
         Key::MessageId(h, a, p, b, n) => state(h, 38, vec![T(a), N(p), U(b), N(n)]),
         Key::SentFile(h, a, b, n) => state(h, 36, vec![T(a), U(b), N(n)]),
@@ -406,17 +406,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn decode_gives_back_what_was_encoded(parts in parts()) {
+    fn encoding_round_trips(parts in parts()) {
         let key = parts.key();
         let bytes = key.encode();
         prop_assert_eq!(Key::decode(key.column(), &bytes).unwrap(), key);
     }
 
     #[test]
-    fn byte_order_is_logical_order((one, other) in pair()) {
+    fn byte_order_matches_logical_order((one, other) in pair()) {
         let (one, other) = (one.key(), other.key());
         if one.column() == other.column() {
-            prop_assert_eq!(one.encode().cmp(&other.encode()), logical(&one).cmp(&logical(&other)));
+            prop_assert_eq!(one.encode().cmp(&other.encode()), logical_order(&one).cmp(&logical_order(&other)));
         }
     }
 
@@ -440,7 +440,7 @@ proptest! {
     /// `one` supplies the arguments of each range. `other` must be inside a range exactly if the range's description
     /// says so.
     #[test]
-    fn ranges_contain_exactly_what_they_say((one, other) in pair()) {
+    fn ranges_contain_exactly_the_documented_keys((one, other) in pair()) {
         let (h, r) = (one.home, one.home.replica);
         let [a, b, _] = one.texts.each_ref().map(String::as_str);
         let (n, small, device) = (one.number, one.small, one.device);
@@ -452,67 +452,67 @@ proptest! {
             Key::Vote(x) | Key::Purged(x) | Key::LogEntry(x, _) => Some(x),
             _ => (column == Column::State).then_some(other.home.replica),
         };
-        let here = column == Column::State && other.home == h;
+        let in_home = column == Column::State && other.home == h;
         let checks = [
             (Column::Node, replicas(), matches!(key, Key::Replica(_))),
-            (Column::Node, deletions(), matches!(key, Key::Deleted(..))),
+            (Column::Node, deleted_ranges(), matches!(key, Key::DeletedRange(..))),
             (Column::Log, replica_log_range(r), replica_of == Some(r)),
             (Column::Log, log_entries(r, n..up_to),
                 matches!(key, Key::LogEntry(x, i) if x == r && (n..up_to).contains(&i))),
             (Column::State, replica_state_range(r), replica_of == Some(r)),
-            (Column::State, home_range(h), here),
-            (Column::State, users(h, None), here && matches!(key, Key::User(..))),
-            (Column::State, users(h, Some(a)), here && matches!(key, Key::User(_, u) if u > a)),
+            (Column::State, home_range(h), in_home),
+            (Column::State, users(h, None), in_home && matches!(key, Key::User(..))),
+            (Column::State, users(h, Some(a)), in_home && matches!(key, Key::User(_, u) if u > a)),
             (Column::State, entries_of(h, a, n..up_to),
-                here && matches!(key, Key::Entry(_, u, s) if u == a && (n..up_to).contains(&s))),
-            (Column::State, entries_of_user(h, a), here && matches!(key, Key::Entry(_, u, _) if u == a)),
-            (Column::State, entries_all(h), here && matches!(key, Key::Entry(..))),
-            (Column::State, expiry_until(h, n), here && matches!(key, Key::Expiry(_, due, _) if due <= n)),
-            (Column::State, sent_ids_of_day(h, small), here && matches!(key, Key::SentId(_, s) if s.day == small)),
-            (Column::State, sent_ids_before(h, small), here && matches!(key, Key::SentId(_, s) if s.day < small)),
-            (Column::State, sent_ids_of_part(h, small, hash(b), device, n as u8),
-                here && matches!(key, Key::SentId(_, s)
-                    if s.day == small && s.sender == hash(b) && s.device == device && s.part == n as u8)),
-            (Column::State, senders(h), here && matches!(key, Key::Sender(..))),
-            (Column::State, sender_uses(h), here && matches!(key, Key::DedupUsage(..))),
-            (Column::State, receipts_of(h, a, n), here && matches!(key, Key::Receipt(_, u, rev) if u == a && rev > n)),
+                in_home && matches!(key, Key::Entry(_, u, s) if u == a && (n..up_to).contains(&s))),
+            (Column::State, entries_of_user(h, a), in_home && matches!(key, Key::Entry(_, u, _) if u == a)),
+            (Column::State, all_entries(h), in_home && matches!(key, Key::Entry(..))),
+            (Column::State, expiry_until(h, n), in_home && matches!(key, Key::Expiry(_, due, _) if due <= n)),
+            (Column::State, dedup_entries_of_day(h, small), in_home && matches!(key, Key::DedupEntry(_, s) if s.day == small)),
+            (Column::State, dedup_entries_before(h, small), in_home && matches!(key, Key::DedupEntry(_, s) if s.day < small)),
+            (Column::State, dedup_entries_of_segment(h, small, hash(b), device, n as u8),
+                in_home && matches!(key, Key::DedupEntry(_, s)
+                    if s.day == small && s.sender == hash(b) && s.device == device && s.segment == n as u8)),
+            (Column::State, senders(h), in_home && matches!(key, Key::Sender(..))),
+            (Column::State, dedup_usages(h), in_home && matches!(key, Key::DedupUsage(..))),
+            (Column::State, receipts_of(h, a, n), in_home && matches!(key, Key::Receipt(_, u, rev) if u == a && rev > n)),
             (Column::State, outbox_of(h, ShardId(small), n),
-                here && matches!(key, Key::Outbox(_, d, number) if d.0 == small && number >= n)),
+                in_home && matches!(key, Key::Outbox(_, d, number) if d.0 == small && number >= n)),
             (Column::State, outbox_index_of(h, ShardId(small)),
-                here && matches!(key, Key::OutboxIndex(_, d, ..) if d.0 == small)),
-            (Column::State, outbox_heads(h), here && matches!(key, Key::OutboxHead(..))),
-            (Column::State, inbound_marks(h), here && matches!(key, Key::InboundMark(..))),
-            (Column::State, trims(h), here && matches!(key, Key::Trim(..))),
-            (Column::State, blocks_of(h, a), here && matches!(key, Key::Block(_, u, _) if u == a)),
-            (Column::State, contacts_of(h, a), here && matches!(key, Key::Contact(_, u, _) if u == a)),
-            (Column::State, topics_of(h, a), here && matches!(key, Key::Topic(_, u, _) if u == a)),
-            (Column::State, memberships_of(h, a), here && matches!(key, Key::Membership(_, u, _) if u == a)),
-            (Column::State, media(h, None), here && matches!(key, Key::Media(..))),
-            (Column::State, items_of(h, a, b), here && matches!(key, Key::Item(_, u, t, _) if u == a && t == b)),
-            (Column::State, former_devices_of(h, a), here && matches!(key, Key::FormerDevice(_, u, _) if u == a)),
-            (Column::State, jobs_until(h, n), here && matches!(key, Key::Job(_, due, _) if due <= n)),
+                in_home && matches!(key, Key::OutboxIndex(_, d, ..) if d.0 == small)),
+            (Column::State, outbox_heads(h), in_home && matches!(key, Key::OutboxHead(..))),
+            (Column::State, inbound_marks(h), in_home && matches!(key, Key::InboundMark(..))),
+            (Column::State, trims(h), in_home && matches!(key, Key::Trim(..))),
+            (Column::State, blocks_of(h, a), in_home && matches!(key, Key::Block(_, u, _) if u == a)),
+            (Column::State, contacts_of(h, a), in_home && matches!(key, Key::Contact(_, u, _) if u == a)),
+            (Column::State, topics_of(h, a), in_home && matches!(key, Key::Topic(_, u, _) if u == a)),
+            (Column::State, memberships_of(h, a), in_home && matches!(key, Key::Membership(_, u, _) if u == a)),
+            (Column::State, media(h, None), in_home && matches!(key, Key::Media(..))),
+            (Column::State, items_of(h, a, b), in_home && matches!(key, Key::Item(_, u, t, _) if u == a && t == b)),
+            (Column::State, former_devices_of(h, a), in_home && matches!(key, Key::FormerDevice(_, u, _) if u == a)),
+            (Column::State, jobs_until(h, n), in_home && matches!(key, Key::Job(_, due, _) if due <= n)),
         ];
         if column == Column::State {
-            let is_set_once = matches!(key, Key::Entry(..) | Key::Receipt(..) | Key::Outbox(..));
-            prop_assert_eq!(series_of(&bytes).is_some_and(|series| series.contains(&bytes)), is_set_once);
-            let is_timed = timed_rows_of_home(&bytes).iter().any(|rows| rows.contains(&bytes));
+            let is_write_once = matches!(key, Key::Entry(..) | Key::Receipt(..) | Key::Outbox(..));
+            prop_assert_eq!(series_of(&bytes).is_some_and(|series| series.contains(&bytes)), is_write_once);
+            let is_timed = time_ordered_rows(&bytes).iter().any(|rows| rows.contains(&bytes));
             prop_assert_eq!(is_timed, matches!(key, Key::Expiry(..) | Key::Job(..)));
             let of_user = rows_of_user(h, a);
             prop_assert!(of_user.is_sorted_by(|one, next| one.end <= next.start));
-            let is_of_user = here && match key {
+            let is_of_user = in_home && match key {
                 Key::User(_, u) | Key::Entry(_, u, _) | Key::ReadMark(_, u, _) | Key::Receipt(_, u, _)
                 | Key::ReceiptIndex(_, u, ..) | Key::Trim(_, u) | Key::QueueShare(_, u, _) | Key::AccountRow(_, u)
                 | Key::Block(_, u, _) | Key::FormerDevice(_, u, _) | Key::Contact(_, u, _) | Key::Profile(_, u)
                 | Key::Topic(_, u, _) | Key::Item(_, u, ..) | Key::Group(_, u) | Key::Member(_, u, _)
-                | Key::GroupTicks(_, u, _) | Key::Membership(_, u, _) | Key::Media(_, u, _) | Key::Text(_, u, ..)
+                | Key::GroupReceipts(_, u, _) | Key::Membership(_, u, _) | Key::Media(_, u, _) | Key::MessageIndex(_, u, ..)
                 | Key::InviterShare(_, u, _) | Key::SentFile(_, u, ..) | Key::Lookups(_, u) | Key::MessageId(_, u, ..) => u == a,
                 _ => false,
             };
             prop_assert_eq!(of_user.iter().any(|range| range.contains(&bytes)), is_of_user);
         }
-        for (at, (of, range, inside)) in checks.into_iter().enumerate() {
-            if of == column {
-                prop_assert_eq!(range.contains(&bytes), inside, "range {}", at);
+        for (index, (range_column, range, expected)) in checks.into_iter().enumerate() {
+            if range_column == column {
+                prop_assert_eq!(range.contains(&bytes), expected, "range {}", index);
             }
         }
     }

@@ -18,20 +18,20 @@ fn node(number: u32, zone: &str) -> Node {
 
 /// A cluster whose moves take time.
 #[derive(Clone, Debug, Default)]
-struct World {
+struct TestCluster {
     nodes: Vec<Node>,
     shards: Vec<Shard>,
-    under_way: Vec<Move>,
-    copies: usize,
+    active_moves: Vec<Move>,
+    replication_factor: usize,
     moves_per_node: usize,
     last_replica: u64,
 }
 
 /// What each move must reduce; earlier numbers count more. So moves end if the nodes stay as they are.
 #[derive(Debug, PartialEq, PartialOrd)]
-struct Disorder {
+struct Cost {
     /// Copies that are missing, lost or on a leaving node.
-    wrong: usize,
+    misplaced: usize,
     /// The sum over all shards and outer zones of the squares of the numbers of copies.
     outer_crowding: usize,
     /// The same for the zones themselves.
@@ -40,36 +40,36 @@ struct Disorder {
     imbalance: usize,
 }
 
-impl World {
+impl TestCluster {
     /// A cluster as it is founded.
-    fn found(nodes: Vec<Node>, shards: u32, copies: usize) -> Self {
-        let placed = place(&nodes, shards, copies as u32);
-        let shards = placed.iter().map(|shard| Shard {
+    fn bootstrap(nodes: Vec<Node>, shards: u32, copies: usize) -> Self {
+        let placements = initial_placement(&nodes, shards, copies as u32);
+        let shards = placements.iter().map(|shard| Shard {
             shard: ShardId(shard.shard),
-            copies: shard
+            replicas: shard
                 .replicas
                 .iter()
                 .map(|r| (ReplicaId(r.replica), NodeId::parse(&r.node).unwrap()))
                 .collect(),
         });
         let shards: Vec<Shard> = shards.collect();
-        let replicas = shards.iter().map(|shard| shard.copies.len() as u64);
+        let replicas = shards.iter().map(|shard| shard.replicas.len() as u64);
         Self {
             last_replica: replicas.sum(),
             nodes,
             shards,
-            under_way: Vec::new(),
-            copies,
+            active_moves: Vec::new(),
+            replication_factor: copies,
             moves_per_node: 2,
         }
     }
 
-    fn situation(&self) -> Situation<'_> {
-        Situation {
+    fn input(&self) -> PlannerInput<'_> {
+        PlannerInput {
             nodes: &self.nodes,
             shards: &self.shards,
-            under_way: &self.under_way,
-            copies: self.copies,
+            active_moves: &self.active_moves,
+            replication_factor: self.replication_factor,
             moves_per_node: self.moves_per_node,
         }
     }
@@ -78,47 +78,47 @@ impl World {
         self.nodes.iter().find(|node| node.id == id).unwrap()
     }
 
-    fn set(&mut self, node: u32, state: Standing) {
+    fn set_state(&mut self, node: u32, state: AdminState) {
         let node = self.nodes.iter_mut().find(|n| n.id == id(node)).unwrap();
-        node.standing = state;
+        node.state = state;
     }
 
-    fn finish(&mut self, at: usize) {
-        let ended = self.under_way.swap_remove(at);
+    fn finish_move(&mut self, at: usize) {
+        let finished = self.active_moves.swap_remove(at);
         self.last_replica += 1;
         let mut shards = self.shards.iter_mut();
-        let shard = shards.find(|shard| shard.shard == ended.shard).unwrap();
-        shard.finish(&ended, ReplicaId(self.last_replica));
+        let shard = shards.find(|shard| shard.shard == finished.shard).unwrap();
+        shard.finish_move(&finished, ReplicaId(self.last_replica));
     }
 
     /// Starts all that may start now. Returns whether there was anything.
     fn step(&mut self) -> bool {
-        let withdrawn = next_withdrawals(&self.situation());
-        self.under_way
-            .retain(|planned| !withdrawn.contains(planned));
-        let leaders = next_leaders(&self.situation());
+        let cancelled = next_cancellations(&self.input());
+        self.active_moves
+            .retain(|planned| !cancelled.contains(planned));
+        let leaders = next_leaders(&self.input());
         for (id, replica) in &leaders {
             let mut shards = self.shards.iter_mut();
             shards
                 .find(|shard| shard.shard == *id)
                 .unwrap()
-                .prefer(*replica);
+                .prefer_leader(*replica);
         }
-        let moves = next_moves(&self.situation());
+        let moves = next_moves(&self.input());
         for (planned, reason) in &moves {
-            self.check(planned, *reason);
-            let before = self.disorder();
-            self.under_way.push(*planned);
-            assert!(self.disorder() < before, "{planned:?} {reason:?} {self:?}");
+            self.check_move(planned, *reason);
+            let before = self.cost();
+            self.active_moves.push(*planned);
+            assert!(self.cost() < before, "{planned:?} {reason:?} {self:?}");
         }
-        !(withdrawn.is_empty() && leaders.is_empty() && moves.is_empty())
+        !(cancelled.is_empty() && leaders.is_empty() && moves.is_empty())
     }
 
     /// Lets every move end, until there is nothing more to do.
-    fn play(&mut self) {
-        while self.step() || !self.under_way.is_empty() {
-            while !self.under_way.is_empty() {
-                self.finish(0);
+    fn run_until_stable(&mut self) {
+        while self.step() || !self.active_moves.is_empty() {
+            while !self.active_moves.is_empty() {
+                self.finish_move(0);
             }
         }
     }
@@ -134,7 +134,7 @@ impl World {
     }
 
     /// How many of these nodes are in the outer zone of a node, and how many in its zone.
-    fn beside<'a>(
+    fn colocated<'a>(
         &self,
         nodes: impl Iterator<Item = &'a NodeId> + Clone,
         of: NodeId,
@@ -147,38 +147,38 @@ impl World {
         )
     }
 
-    fn takers(&self) -> impl Iterator<Item = &Node> {
-        let takes = |node: &&Node| node.standing == Standing::Serving && node.takes;
+    fn targets(&self) -> impl Iterator<Item = &Node> {
+        let takes = |node: &&Node| node.state == AdminState::Serving && node.accepts_replicas;
         self.nodes.iter().filter(takes)
     }
 
     /// The shards as they will be when all moves have ended.
-    fn later(&self) -> Vec<Shard> {
-        let mut world = self.clone();
-        while !world.under_way.is_empty() {
-            world.finish(0);
+    fn projected_shards(&self) -> Vec<Shard> {
+        let mut cluster = self.clone();
+        while !cluster.active_moves.is_empty() {
+            cluster.finish_move(0);
         }
-        world.shards
+        cluster.shards
     }
 
-    fn disorder(&self) -> Disorder {
-        let (mut wrong, mut outer_crowding, mut crowding) = (0, 0, 0);
+    fn cost(&self) -> Cost {
+        let (mut misplaced, mut outer_crowding, mut crowding) = (0, 0, 0);
         let mut loads = BTreeMap::new();
-        for shard in self.later() {
-            wrong += self.copies.saturating_sub(shard.copies.len());
-            let nodes: Vec<NodeId> = shard.copies.iter().map(|copy| copy.1).collect();
+        for shard in self.projected_shards() {
+            misplaced += self.replication_factor.saturating_sub(shard.replicas.len());
+            let nodes: Vec<NodeId> = shard.replicas.iter().map(|entry| entry.1).collect();
             for node in &nodes {
-                let state = self.node(*node).standing;
-                wrong += usize::from(matches!(state, Standing::Lost | Standing::Leaving));
+                let state = self.node(*node).state;
+                misplaced += usize::from(matches!(state, AdminState::Lost | AdminState::Leaving));
                 // Summed over the copies, this is the sum of the squares.
-                let (in_outer, in_zone) = self.beside(nodes.iter(), *node);
+                let (in_outer, in_zone) = self.colocated(nodes.iter(), *node);
                 outer_crowding += in_outer;
                 crowding += in_zone;
                 *loads.entry(*node).or_insert(0) += 1;
             }
         }
-        Disorder {
-            wrong,
+        Cost {
+            misplaced,
             outer_crowding,
             crowding,
             imbalance: loads.values().map(|load| load * load).sum(),
@@ -186,97 +186,106 @@ impl World {
     }
 
     /// Checks the rules for a move that is about to start.
-    fn check(&self, planned: &Move, reason: Reason) {
-        let what = || format!("{planned:?} {reason:?} {self:?}");
+    fn check_move(&self, planned: &Move, reason: Reason) {
+        let context = || format!("{planned:?} {reason:?} {self:?}");
         let of_shard = |other: &Move| other.shard == planned.shard;
-        assert!(!self.under_way.iter().any(of_shard), "{}", what());
+        assert!(!self.active_moves.iter().any(of_shard), "{}", context());
         let shard = self
             .shards
             .iter()
             .find(|s| s.shard == planned.shard)
             .unwrap();
-        let has_copy = |node: NodeId| shard.copies.iter().any(|copy| copy.1 == node);
-        assert!(!has_copy(planned.to), "{}", what());
+        let has_replica = |node: NodeId| shard.replicas.iter().any(|entry| entry.1 == node);
+        assert!(!has_replica(planned.to), "{}", context());
         assert!(
-            self.takers().any(|node| node.id == planned.to),
+            self.targets().any(|node| node.id == planned.to),
             "{}",
-            what()
+            context()
         );
 
         let others = shard
-            .copies
+            .replicas
             .iter()
-            .filter(|copy| Some(copy.0) != planned.from);
-        let others: Vec<NodeId> = others.map(|copy| copy.1).collect();
-        let here = self.beside(others.iter(), planned.to);
-        let zones: BTreeSet<String> = self.takers().map(|node| self.zone(node.id).0).collect();
-        assert!(here.0 == 0 || zones.len() < self.copies, "{}", what());
-        for node in self.takers().filter(|node| !has_copy(node.id)) {
-            assert!(here <= self.beside(others.iter(), node.id), "{}", what());
+            .filter(|entry| Some(entry.0) != planned.from);
+        let others: Vec<NodeId> = others.map(|entry| entry.1).collect();
+        let crowding = self.colocated(others.iter(), planned.to);
+        let zones: BTreeSet<String> = self.targets().map(|node| self.zone(node.id).0).collect();
+        assert!(
+            crowding.0 == 0 || zones.len() < self.replication_factor,
+            "{}",
+            context()
+        );
+        for node in self.targets().filter(|node| !has_replica(node.id)) {
+            assert!(
+                crowding <= self.colocated(others.iter(), node.id),
+                "{}",
+                context()
+            );
         }
 
-        let under_way = || {
-            self.under_way
+        let active_moves = || {
+            self.active_moves
                 .iter()
-                .filter(|other| self.answers(other.shard))
+                .filter(|other| self.is_available(other.shard))
         };
-        let incoming = under_way().filter(|other| other.to == planned.to);
-        assert!(incoming.count() < self.moves_per_node, "{}", what());
+        let incoming = active_moves().filter(|other| other.to == planned.to);
+        assert!(incoming.count() < self.moves_per_node, "{}", context());
         let source = |of: &Move| {
-            let mut copies = self.shards.iter().flat_map(|shard| &shard.copies);
+            let mut copies = self.shards.iter().flat_map(|shard| &shard.replicas);
             copies
-                .find(|copy| Some(copy.0) == of.from)
-                .map(|copy| copy.1)
+                .find(|entry| Some(entry.0) == of.from)
+                .map(|entry| entry.1)
         };
         let from = source(planned);
-        let state = from.map(|from| self.node(from).standing);
+        let state = from.map(|from| self.node(from).state);
         let expected = match reason {
-            Reason::Lost => Some(Standing::Lost),
-            Reason::Copies => None,
-            Reason::Leaving => Some(Standing::Leaving),
-            Reason::Zones | Reason::Balance => Some(Standing::Serving),
+            Reason::Lost => Some(AdminState::Lost),
+            Reason::UnderReplicated => None,
+            Reason::Leaving => Some(AdminState::Leaving),
+            Reason::Zones | Reason::Balance => Some(AdminState::Serving),
         };
-        assert_eq!(state, expected, "{}", what());
+        assert_eq!(state, expected, "{}", context());
         if from.is_some() && reason != Reason::Lost {
-            let outgoing = under_way().filter(|other| source(other) == from);
-            assert!(outgoing.count() < self.moves_per_node, "{}", what());
+            let outgoing = active_moves().filter(|other| source(other) == from);
+            assert!(outgoing.count() < self.moves_per_node, "{}", context());
         }
     }
 
     /// Checks a cluster in which nothing is left to do.
-    fn check_settled(&self) {
+    fn check_converged(&self) {
         let mut loads: BTreeMap<NodeId, usize> = self.nodes.iter().map(|n| (n.id, 0)).collect();
-        for (_, node) in self.shards.iter().flat_map(|shard| &shard.copies) {
+        for (_, node) in self.shards.iter().flat_map(|shard| &shard.replicas) {
             *loads.get_mut(node).unwrap() += 1;
         }
         let nodes_of = |shard: &Shard| -> BTreeSet<NodeId> {
-            shard.copies.iter().map(|copy| copy.1).collect()
+            shard.replicas.iter().map(|entry| entry.1).collect()
         };
         for shard in self.shards.iter().filter(|shard| self.has_majority(shard)) {
             let nodes = nodes_of(shard);
             assert_eq!(
                 nodes.len(),
-                shard.copies.len(),
+                shard.replicas.len(),
                 "two copies on a node: {self:?}"
             );
-            let gone = |node: &NodeId| {
+            let is_departing = |node: &NodeId| {
                 matches!(
-                    self.node(*node).standing,
-                    Standing::Lost | Standing::Leaving
+                    self.node(*node).state,
+                    AdminState::Lost | AdminState::Leaving
                 )
             };
-            let is_whole = nodes.len() >= self.copies && !nodes.iter().any(gone);
-            let has_room = self.takers().any(|node| !nodes.contains(&node.id));
-            assert!(is_whole || !has_room, "{shard:?} {self:?}");
+            let is_healthy =
+                nodes.len() >= self.replication_factor && !nodes.iter().any(is_departing);
+            let has_target = self.targets().any(|node| !nodes.contains(&node.id));
+            assert!(is_healthy || !has_target, "{shard:?} {self:?}");
             // A single move would even out the load, and would not crowd a zone.
             for from in nodes
                 .iter()
-                .filter(|node| self.node(**node).standing == Standing::Serving)
+                .filter(|node| self.node(**node).state == AdminState::Serving)
             {
                 let others = nodes.iter().filter(|other| *other != from);
-                for to in self.takers().filter(|to| !nodes.contains(&to.id)) {
-                    let crowds =
-                        self.beside(others.clone(), to.id) > self.beside(others.clone(), *from);
+                for to in self.targets().filter(|to| !nodes.contains(&to.id)) {
+                    let crowds = self.colocated(others.clone(), to.id)
+                        > self.colocated(others.clone(), *from);
                     assert!(
                         crowds || loads[from] < loads[&to.id] + 2,
                         "{from} {to:?} {self:?}"
@@ -287,33 +296,33 @@ impl World {
         let leaving = self
             .nodes
             .iter()
-            .filter(|node| node.standing == Standing::Leaving);
+            .filter(|node| node.state == AdminState::Leaving);
         for node in leaving {
-            let is_free = obstacle(&self.situation(), node.id).is_none();
+            let is_free = removal_blocker(&self.input(), node.id).is_none();
             assert_eq!(is_free, self.is_empty(node.id), "{self:?}");
         }
     }
 
     fn is_empty(&self, node: NodeId) -> bool {
-        let mut copies = self.shards.iter().flat_map(|shard| &shard.copies);
-        copies.all(|copy| copy.1 != node)
+        let mut copies = self.shards.iter().flat_map(|shard| &shard.replicas);
+        copies.all(|entry| entry.1 != node)
     }
 
     /// Checks the preferred leaders of a cluster in which nothing is left to do.
     fn check_leaders(&self) {
-        let fit = self
+        let eligible = self
             .nodes
             .iter()
-            .filter(|n| n.standing == Standing::Serving && n.leads);
-        let mut leads: BTreeMap<NodeId, usize> = fit.map(|node| (node.id, 0)).collect();
+            .filter(|n| n.state == AdminState::Serving && n.can_lead);
+        let mut leads: BTreeMap<NodeId, usize> = eligible.map(|node| (node.id, 0)).collect();
         for shard in &self.shards {
-            if let Some(leads) = leads.get_mut(&shard.copies[0].1) {
+            if let Some(leads) = leads.get_mut(&shard.replicas[0].1) {
                 *leads += 1;
             }
         }
-        for shard in self.shards.iter().filter(|shard| shard.copies.len() > 2) {
-            let first = leads.get(&shard.copies[0].1);
-            for (_, node) in &shard.copies[1..] {
+        for shard in self.shards.iter().filter(|shard| shard.replicas.len() > 2) {
+            let first = leads.get(&shard.replicas[0].1);
+            for (_, node) in &shard.replicas[1..] {
                 let Some(other) = leads.get(node) else {
                     continue;
                 };
@@ -324,11 +333,11 @@ impl World {
             }
         }
         let all_hold_all = self.shards.iter().all(|shard| {
-            let fit = shard
-                .copies
+            let eligible = shard
+                .replicas
                 .iter()
-                .filter(|copy| leads.contains_key(&copy.1));
-            fit.count() == leads.len() && shard.copies.len() > 2
+                .filter(|entry| leads.contains_key(&entry.1));
+            eligible.count() == leads.len() && shard.replicas.len() > 2
         });
         if all_hold_all && !leads.is_empty() {
             let (least, most) = (leads.values().min(), leads.values().max());
@@ -337,49 +346,49 @@ impl World {
     }
 
     fn has_majority(&self, shard: &Shard) -> bool {
-        self.most_voters(shard, |node| node.standing != Standing::Lost)
+        self.majority_matches(shard, |node| node.state != AdminState::Lost)
     }
 
     /// Whether a shard can change its copies now.
-    fn answers(&self, shard: ShardId) -> bool {
+    fn is_available(&self, shard: ShardId) -> bool {
         let mut shards = self.shards.iter();
         let shard = shards.find(|known| known.shard == shard).unwrap();
-        self.most_voters(shard, |node| {
-            node.standing != Standing::Lost && node.contact == Contact::Answers
+        self.majority_matches(shard, |node| {
+            node.state != AdminState::Lost && node.liveness == Liveness::Alive
         })
     }
 
-    fn most_voters(&self, shard: &Shard, are: impl Fn(&Node) -> bool) -> bool {
-        let voters = if shard.copies.len() == 2 {
+    fn majority_matches(&self, shard: &Shard, predicate: impl Fn(&Node) -> bool) -> bool {
+        let voters = if shard.replicas.len() == 2 {
             1
         } else {
-            shard.copies.len()
+            shard.replicas.len()
         };
-        let voters = &shard.copies[..voters];
-        let others = voters.iter().filter(|copy| !are(self.node(copy.1)));
+        let voters = &shard.replicas[..voters];
+        let others = voters.iter().filter(|entry| !predicate(self.node(entry.1)));
         others.count() * 2 < voters.len()
     }
 }
 
 #[derive(Clone, Debug)]
 enum Event {
-    Joins {
+    Join {
         zone: u8,
     },
-    Changes {
+    SetState {
         node: usize,
-        standing: Standing,
+        state: AdminState,
     },
-    Takes {
+    SetAvailability {
         node: usize,
         takes: bool,
-        contact: Contact,
+        contact: Liveness,
     },
-    Leads {
+    SetCanLead {
         node: usize,
         leads: bool,
     },
-    Ends {
+    FinishMove {
         at: usize,
     },
     Step,
@@ -387,21 +396,21 @@ enum Event {
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
     let node_state = prop_oneof![
-        3 => Just(Standing::Serving),
-        1 => Just(Standing::Drained),
-        2 => Just(Standing::Leaving),
-        1 => Just(Standing::Lost),
+        3 => Just(AdminState::Serving),
+        1 => Just(AdminState::Drained),
+        2 => Just(AdminState::Leaving),
+        1 => Just(AdminState::Lost),
     ];
     let event = prop_oneof![
-        2 => (0_u8..9).prop_map(|zone| Event::Joins { zone }),
-        2 => (any::<usize>(), node_state).prop_map(|(node, node_state)| Event::Changes { node, standing: node_state }),
-        1 => (any::<usize>(), 0..4_usize).prop_map(|(node, state)| Event::Takes {
+        2 => (0_u8..9).prop_map(|zone| Event::Join { zone }),
+        2 => (any::<usize>(), node_state).prop_map(|(node, node_state)| Event::SetState { node, state: node_state }),
+        1 => (any::<usize>(), 0..4_usize).prop_map(|(node, state)| Event::SetAvailability {
             node,
             takes: state == 0,
-            contact: [Contact::Answers, Contact::Answers, Contact::Silent, Contact::Away][state],
+            contact: [Liveness::Alive, Liveness::Alive, Liveness::Suspect, Liveness::Down][state],
         }),
-        1 => any::<(usize, bool)>().prop_map(|(node, leads)| Event::Leads { node, leads }),
-        6 => any::<usize>().prop_map(|at| Event::Ends { at }),
+        1 => any::<(usize, bool)>().prop_map(|(node, leads)| Event::SetCanLead { node, leads }),
+        6 => any::<usize>().prop_map(|at| Event::FinishMove { at }),
         4 => Just(Event::Step),
     ];
     prop::collection::vec(event, 0..60)
@@ -415,18 +424,18 @@ fn zone(number: u8) -> &'static str {
 proptest! {
     /// Every shard has the right number of copies, loads and leaders are even, and replicas are numbered in order.
     #[test]
-    fn a_new_cluster_is_even(count in 1_u32..12, bits in 0_u32..8, copies in 1_usize..6) {
+    fn initial_placement_is_balanced(count in 1_u32..12, bits in 0_u32..8, copies in 1_usize..6) {
         let nodes: Vec<Node> = (1..=count).map(|number| node(number, "")).collect();
-        let placed = place(&nodes, 1 << bits, copies as u32);
-        prop_assert_eq!(placed.len(), (1 << bits) + 1);
-        let replicas = placed.iter().flat_map(|shard| &shard.replicas);
+        let placements = initial_placement(&nodes, 1 << bits, copies as u32);
+        prop_assert_eq!(placements.len(), (1 << bits) + 1);
+        let replicas = placements.iter().flat_map(|shard| &shard.replicas);
         prop_assert!(replicas.clone().map(|replica| replica.replica).eq(1..=replicas.clone().count() as u64));
-        for shard in &placed {
+        for shard in &placements {
             let nodes: BTreeSet<&String> = shard.replicas.iter().map(|r| &r.node).collect();
             prop_assert_eq!(nodes.len(), shard.replicas.len());
             prop_assert_eq!(nodes.len(), copies.min(count as usize));
         }
-        let leaders = placed.iter().map(|shard| &shard.replicas[0].node);
+        let leaders = placements.iter().map(|shard| &shard.replicas[0].node);
         for of in [replicas.map(|r| &r.node).collect::<Vec<_>>(), leaders.collect()] {
             let loads = nodes.iter().map(|node| of.iter().filter(|id| ***id == node.id.to_string()).count());
             let (least, most) = (loads.clone().min(), loads.max());
@@ -436,97 +445,97 @@ proptest! {
 
     /// The order in which nodes, shards and moves are listed makes no difference.
     #[test]
-    fn every_node_decides_alike(
+    fn decisions_are_independent_of_input_order(
         order in Just((1..12).collect::<Vec<u32>>()).prop_shuffle(),
         lost in 1_u32..12,
     ) {
-        let mut sorted = World::found((1..12).map(|n| node(n, zone((n % 5) as u8))).collect(), 32, 3);
-        sorted.set(lost, Standing::Lost);
+        let mut sorted = TestCluster::bootstrap((1..12).map(|n| node(n, zone((n % 5) as u8))).collect(), 32, 3);
+        sorted.set_state(lost, AdminState::Lost);
         sorted.nodes.push(node(12, ""));
         sorted.step();
-        sorted.finish(0);
+        sorted.finish_move(0);
         let mut shuffled = sorted.clone();
         shuffled.nodes.sort_by_key(|node| order.iter().position(|number| id(*number) == node.id));
         shuffled.shards.sort_by_key(|shard| order.get(shard.shard.0 as usize));
-        shuffled.under_way.reverse();
-        prop_assert_eq!(next_moves(&sorted.situation()), next_moves(&shuffled.situation()));
-        prop_assert_eq!(next_leaders(&sorted.situation()), next_leaders(&shuffled.situation()));
+        shuffled.active_moves.reverse();
+        prop_assert_eq!(next_moves(&sorted.input()), next_moves(&shuffled.input()));
+        prop_assert_eq!(next_leaders(&sorted.input()), next_leaders(&shuffled.input()));
     }
 
     /// Whatever happens to the nodes, and whenever moves end: every move keeps the rules and reduces the disorder, and
     /// at the end every shard is as safe and every node as loaded as the nodes allow.
     #[test]
-    fn a_cluster_settles_whatever_happens(
-        founders in prop::collection::vec(0_u8..9, 1..6),
+    fn converges_after_arbitrary_events(
+        initial_nodes in prop::collection::vec(0_u8..9, 1..6),
         shards in 0_u32..4,
         copies in 1_usize..5,
         moves_per_node in 1_usize..4,
         events in events(),
         leaving in any::<usize>(),
     ) {
-        let founders = founders.into_iter().zip(1..);
-        let nodes = founders.map(|(at, number)| node(number, zone(at))).collect();
-        let mut world = World::found(nodes, 1 << shards, copies);
-        world.moves_per_node = moves_per_node;
-        prop_assert!(!world.clone().step(), "a new cluster is settled: {world:?}");
+        let initial_nodes = initial_nodes.into_iter().zip(1..);
+        let nodes = initial_nodes.map(|(at, number)| node(number, zone(at))).collect();
+        let mut cluster = TestCluster::bootstrap(nodes, 1 << shards, copies);
+        cluster.moves_per_node = moves_per_node;
+        prop_assert!(!cluster.clone().step(), "a new cluster is settled: {cluster:?}");
         for event in events {
-            let nodes = world.nodes.len();
+            let nodes = cluster.nodes.len();
             match event {
-                Event::Joins { zone: at } => world.nodes.push(node(nodes as u32 + 1, zone(at))),
-                Event::Changes { node, standing: state } => {
-                    let node = &mut world.nodes[node % nodes];
-                    if node.standing != Standing::Lost {
-                        node.standing = state;
+                Event::Join { zone: at } => cluster.nodes.push(node(nodes as u32 + 1, zone(at))),
+                Event::SetState { node, state } => {
+                    let node = &mut cluster.nodes[node % nodes];
+                    if node.state != AdminState::Lost {
+                        node.state = state;
                     }
                 }
-                Event::Takes { node, takes, contact } => {
-                    let node = &mut world.nodes[node % nodes];
-                    (node.takes, node.contact) = (takes, contact);
+                Event::SetAvailability { node, takes, contact } => {
+                    let node = &mut cluster.nodes[node % nodes];
+                    (node.accepts_replicas, node.liveness) = (takes, contact);
                 }
-Event::Leads { node, leads } => world.nodes[node % nodes].leads = leads,
-                Event::Ends { at } if !world.under_way.is_empty() => {
-                    let at = at % world.under_way.len();
-                    world.finish(at);
+Event::SetCanLead { node, leads } => cluster.nodes[node % nodes].can_lead = leads,
+                Event::FinishMove { at } if !cluster.active_moves.is_empty() => {
+                    let at = at % cluster.active_moves.len();
+                    cluster.finish_move(at);
                 }
-                Event::Ends { .. } => {}
+                Event::FinishMove { .. } => {}
                 Event::Step => {
-                    world.step();
+                    cluster.step();
                 }
             }
         }
-        for node in &mut world.nodes {
-            node.contact = Contact::Answers;
+        for node in &mut cluster.nodes {
+            node.liveness = Liveness::Alive;
         }
-        world.play();
-        world.check_settled();
-        world.check_leaders();
+        cluster.run_until_stable();
+        cluster.check_converged();
+        cluster.check_leaders();
         // A node that has no obstacle leaves.
-        let leaving = world.nodes[leaving % world.nodes.len()].id;
-        let obstacle = obstacle(&world.situation(), leaving);
-        let node = world.nodes.iter_mut().find(|node| node.id == leaving).unwrap();
-        if obstacle.is_none() && node.standing != Standing::Lost {
-            node.standing = Standing::Leaving;
-            world.play();
-            prop_assert!(world.is_empty(leaving), "{leaving} {world:?}");
+        let leaving = cluster.nodes[leaving % cluster.nodes.len()].id;
+        let blocker = removal_blocker(&cluster.input(), leaving);
+        let node = cluster.nodes.iter_mut().find(|node| node.id == leaving).unwrap();
+        if blocker.is_none() && node.state != AdminState::Lost {
+            node.state = AdminState::Leaving;
+            cluster.run_until_stable();
+            prop_assert!(cluster.is_empty(leaving), "{leaving} {cluster:?}");
         }
     }
 }
 
-fn reasons(world: &World) -> Vec<Reason> {
-    let moves = next_moves(&world.situation()).into_iter();
+fn reasons(cluster: &TestCluster) -> Vec<Reason> {
+    let moves = next_moves(&cluster.input()).into_iter();
     moves.map(|(_, reason)| reason).collect()
 }
 
 /// Golden: the nodes (by their number here) of 32 shards and the meta shard.
 #[test]
-fn three_nodes_and_32_shards_are_placed_as_ever() {
+fn placement_of_32_shards_on_3_nodes_is_stable() {
     let nodes = [1, 2, 3].map(|seed| Node::new(NodeId::from_random([seed; 16]), String::new()));
     let number = |id: &str| nodes.iter().position(|n| n.id.to_string() == id).unwrap() + 1;
-    let words = place(&nodes, 32, 3).into_iter().map(|shard| {
+    let placements = initial_placement(&nodes, 32, 3).into_iter().map(|shard| {
         let nodes = shard.replicas.iter().map(|r| number(&r.node).to_string());
         nodes.collect::<String>()
     });
-    assert_eq!(words.collect::<Vec<_>>().join(" "), GOLDEN);
+    assert_eq!(placements.collect::<Vec<_>>().join(" "), GOLDEN);
 }
 
 const GOLDEN: &str = "123 312 231 132 213 321 123 312 231 123 312 231 312 231 123 123 213 \
@@ -534,16 +543,16 @@ const GOLDEN: &str = "123 312 231 132 213 321 123 312 231 123 312 231 312 231 12
 
 /// Pods on the same host failed together, and shards had two copies there. Six nodes on four hosts, two of them in one data centre.
 #[test]
-fn copies_are_on_different_hosts_and_in_different_data_centres() {
+fn spreads_replicas_across_hosts_and_data_centers() {
     for (zones, outer, hosts) in [
         (["a/1", "a/1", "a/2", "b/3", "b/3", "c/4"], 3, 3),
         (["a/1", "a/1", "a/2", "b/3", "b/3", "b/4"], 2, 3),
         (["/1", "/1", "/2", "/3", "/3", "/4"], 3, 3),
     ] {
         let nodes = zones.iter().zip(1..).map(|(zone, n)| node(n, zone));
-        let world = World::found(nodes.collect(), 32, 3);
-        for shard in &world.shards {
-            let zones = shard.copies.iter().map(|copy| world.zone(copy.1));
+        let cluster = TestCluster::bootstrap(nodes.collect(), 32, 3);
+        for shard in &cluster.shards {
+            let zones = shard.replicas.iter().map(|entry| cluster.zone(entry.1));
             let (outers, zones): (BTreeSet<_>, BTreeSet<_>) = zones.unzip();
             assert_eq!((outers.len(), zones.len()), (outer, hosts), "{shard:?}");
         }
@@ -552,41 +561,41 @@ fn copies_are_on_different_hosts_and_in_different_data_centres() {
 
 /// A cluster that begins with one node gets its copies when nodes come, one by one.
 #[test]
-fn a_single_node_becomes_a_cluster() {
-    let mut world = World::found(vec![node(1, "")], 8, 3);
+fn single_node_grows_into_cluster() {
+    let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
     for copies in 2..=3 {
-        world.nodes.push(node(copies, ""));
-        assert_eq!(reasons(&world), [Reason::Copies; 2]);
-        world.play();
-        let mut shards = world.shards.iter();
-        assert!(shards.all(|shard| shard.copies.len() == copies as usize));
+        cluster.nodes.push(node(copies, ""));
+        assert_eq!(reasons(&cluster), [Reason::UnderReplicated; 2]);
+        cluster.run_until_stable();
+        let mut shards = cluster.shards.iter();
+        assert!(shards.all(|shard| shard.replicas.len() == copies as usize));
     }
-    world.check_leaders();
-    world.nodes.push(node(4, ""));
-    assert_eq!(reasons(&world), [Reason::Balance; 2]);
+    cluster.check_leaders();
+    cluster.nodes.push(node(4, ""));
+    assert_eq!(reasons(&cluster), [Reason::Balance; 2]);
 }
 
 /// A cluster of one node moves to another machine, although its shards lack copies.
 #[test]
-fn a_single_node_can_be_replaced() {
-    let mut world = World::found(vec![node(1, "")], 8, 3);
-    world.nodes.push(node(2, ""));
-    world.set(1, Standing::Leaving);
-    assert_eq!(obstacle(&world.situation(), id(1)), None);
-    world.play();
-    assert!(world.is_empty(id(1)));
+fn single_node_can_be_replaced() {
+    let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
+    cluster.nodes.push(node(2, ""));
+    cluster.set_state(1, AdminState::Leaving);
+    assert_eq!(removal_blocker(&cluster.input(), id(1)), None);
+    cluster.run_until_stable();
+    assert!(cluster.is_empty(id(1)));
 }
 
 /// Lost replicas come before leaving ones, and both before balance, even while their last moves are under way.
 #[test]
-fn the_most_urgent_moves_start_first() {
-    let mut world = World::found((1..=5).map(|n| node(n, "")).collect(), 16, 3);
-    world.set(1, Standing::Leaving);
-    world.set(2, Standing::Lost);
-    world.nodes.extend([node(6, ""), node(7, "")]);
+fn most_urgent_moves_start_first() {
+    let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
+    cluster.set_state(1, AdminState::Leaving);
+    cluster.set_state(2, AdminState::Lost);
+    cluster.nodes.extend([node(6, ""), node(7, "")]);
     let mut last = Reason::Lost;
     loop {
-        let reasons = reasons(&world);
+        let reasons = reasons(&cluster);
         let most_urgent = reasons.iter().min().copied();
         assert!(
             most_urgent.is_none_or(|reason| reason >= last),
@@ -596,103 +605,115 @@ fn the_most_urgent_moves_start_first() {
             reasons.iter().all(|r| *r != Reason::Balance) || most_urgent == Some(Reason::Balance)
         );
         last = most_urgent.unwrap_or(last);
-        if !world.step() && world.under_way.is_empty() {
+        if !cluster.step() && cluster.active_moves.is_empty() {
             break;
         }
-        if !world.under_way.is_empty() {
-            world.finish(0);
+        if !cluster.active_moves.is_empty() {
+            cluster.finish_move(0);
         }
     }
     assert!(last == Reason::Balance, "{last:?}");
 }
 
 #[test]
-fn a_drained_node_keeps_its_replicas_and_leads_nothing() {
-    let mut world = World::found((1..=4).map(|n| node(n, "")).collect(), 16, 3);
-    world.set(1, Standing::Drained);
-    assert_eq!(reasons(&world), []);
-    let led = world
+fn drained_node_keeps_replicas_but_not_leadership() {
+    let mut cluster = TestCluster::bootstrap((1..=4).map(|n| node(n, "")).collect(), 16, 3);
+    cluster.set_state(1, AdminState::Drained);
+    assert_eq!(reasons(&cluster), []);
+    let led = cluster
         .shards
         .iter()
-        .filter(|shard| shard.copies[0].1 == id(1));
-    assert_eq!(next_leaders(&world.situation()).len(), led.count());
-    world.play();
-    assert!(world.shards.iter().all(|shard| shard.copies[0].1 != id(1)));
-    world.check_leaders();
+        .filter(|shard| shard.replicas[0].1 == id(1));
+    assert_eq!(next_leaders(&cluster.input()).len(), led.count());
+    cluster.run_until_stable();
+    assert!(
+        cluster
+            .shards
+            .iter()
+            .all(|shard| shard.replicas[0].1 != id(1))
+    );
+    cluster.check_leaders();
 }
 
 /// Of two copies only the first votes, so the second one never becomes the leader.
 #[test]
-fn a_copy_that_does_not_vote_never_leads() {
-    let mut world = World::found(vec![node(1, "")], 8, 3);
-    world.nodes.push(node(2, ""));
-    world.play();
-    world.set(1, Standing::Drained);
-    assert_eq!(next_leaders(&world.situation()), []);
+fn non_voter_never_leads() {
+    let mut cluster = TestCluster::bootstrap(vec![node(1, "")], 8, 3);
+    cluster.nodes.push(node(2, ""));
+    cluster.run_until_stable();
+    cluster.set_state(1, AdminState::Drained);
+    assert_eq!(next_leaders(&cluster.input()), []);
 }
 
 #[test]
-fn the_operator_learns_why_a_node_cannot_leave() {
-    let mut world = World::found((1..=3).map(|n| node(n, "")).collect(), 4, 3);
-    let obstacle_now = |world: &World| obstacle(&world.situation(), id(1));
-    let why = obstacle_now(&world).unwrap();
+fn reports_removal_blocker_to_operator() {
+    let mut cluster = TestCluster::bootstrap((1..=3).map(|n| node(n, "")).collect(), 4, 3);
+    let current_blocker = |cluster: &TestCluster| removal_blocker(&cluster.input(), id(1));
+    let reason = current_blocker(&cluster).unwrap();
     assert!(
-        why.starts_with("5 of its replicas have nowhere to go"),
-        "{why}"
+        reason.starts_with("5 of its replicas have nowhere to go"),
+        "{reason}"
     );
-    world.set(1, Standing::Leaving);
-    assert_eq!(reasons(&world), []);
-    world.nodes.push(node(4, ""));
-    assert_eq!(obstacle_now(&world), None);
-    world.nodes[3].takes = false;
-    assert!(obstacle_now(&world).is_some());
+    cluster.set_state(1, AdminState::Leaving);
+    assert_eq!(reasons(&cluster), []);
+    cluster.nodes.push(node(4, ""));
+    assert_eq!(current_blocker(&cluster), None);
+    cluster.nodes[3].accepts_replicas = false;
+    assert!(current_blocker(&cluster).is_some());
 }
 
 /// A node dies while replicas move to it, and nobody says that it is lost. The replicas go elsewhere.
 #[test]
-fn moves_to_a_node_that_is_away_are_withdrawn() {
-    let mut world = World::found((1..=5).map(|n| node(n, "")).collect(), 16, 3);
-    world.nodes.push(node(6, ""));
-    world.step();
-    assert!(world.under_way.iter().all(|planned| planned.to == id(6)));
-    (world.nodes[5].takes, world.nodes[5].contact) = (false, Contact::Silent);
-    assert_eq!(next_withdrawals(&world.situation()), [], "it restarts");
-    world.nodes[5].contact = Contact::Away;
-    assert_eq!(next_withdrawals(&world.situation()), world.under_way);
-    world.set(1, Standing::Leaving);
-    world.play();
-    assert!(world.is_empty(id(1)) && world.is_empty(id(6)));
+fn cancels_moves_to_down_node() {
+    let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
+    cluster.nodes.push(node(6, ""));
+    cluster.step();
+    assert!(
+        cluster
+            .active_moves
+            .iter()
+            .all(|planned| planned.to == id(6))
+    );
+    (cluster.nodes[5].accepts_replicas, cluster.nodes[5].liveness) = (false, Liveness::Suspect);
+    assert_eq!(next_cancellations(&cluster.input()), [], "it restarts");
+    cluster.nodes[5].liveness = Liveness::Down;
+    assert_eq!(next_cancellations(&cluster.input()), cluster.active_moves);
+    cluster.set_state(1, AdminState::Leaving);
+    cluster.run_until_stable();
+    assert!(cluster.is_empty(id(1)) && cluster.is_empty(id(6)));
 }
 
 /// A node was lost while another one was down. Shards that were on both could not move, but their moves took the turns of others,
 /// which then had one copy less until the second node was back.
 #[test]
-fn a_shard_that_does_not_answer_holds_up_no_other() {
-    let mut world = World::found((1..=5).map(|n| node(n, "")).collect(), 16, 3);
-    world.set(4, Standing::Lost);
-    world.step();
-    (world.nodes[4].takes, world.nodes[4].contact) = (false, Contact::Silent);
-    let stuck: Vec<Move> = world.under_way.drain(..).collect();
+fn unavailable_shard_does_not_block_others() {
+    let mut cluster = TestCluster::bootstrap((1..=5).map(|n| node(n, "")).collect(), 16, 3);
+    cluster.set_state(4, AdminState::Lost);
+    cluster.step();
+    (cluster.nodes[4].accepts_replicas, cluster.nodes[4].liveness) = (false, Liveness::Suspect);
+    let stuck: Vec<Move> = cluster.active_moves.drain(..).collect();
     let stuck: Vec<Move> = stuck
         .into_iter()
-        .filter(|m| !world.answers(m.shard))
+        .filter(|m| !cluster.is_available(m.shard))
         .collect();
-    let mut turns = 0;
+    let mut finished = 0;
     loop {
-        world.under_way.extend(&stuck);
-        world.step();
-        world.under_way.retain(|planned| !stuck.contains(planned));
-        if world.under_way.is_empty() {
+        cluster.active_moves.extend(&stuck);
+        cluster.step();
+        cluster
+            .active_moves
+            .retain(|planned| !stuck.contains(planned));
+        if cluster.active_moves.is_empty() {
             break;
         }
-        while !world.under_way.is_empty() {
-            world.finish(0);
-            turns += 1;
+        while !cluster.active_moves.is_empty() {
+            cluster.finish_move(0);
+            finished += 1;
         }
     }
-    assert!(turns > 0);
-    for shard in &world.shards {
-        let is_on = |number| shard.copies.iter().any(|copy| copy.1 == id(number));
+    assert!(finished > 0);
+    for shard in &cluster.shards {
+        let is_on = |number| shard.replicas.iter().any(|entry| entry.1 == id(number));
         assert!(!is_on(4) || is_on(5), "{shard:?}");
     }
 }
@@ -700,22 +721,22 @@ fn a_shard_that_does_not_answer_holds_up_no_other() {
 /// A move to a node that is lost in the meantime would keep its shard from ever moving again. So would a move of a
 /// shard that has lost its majority, and it would also take the place of other moves.
 #[test]
-fn moves_that_cannot_end_are_withdrawn() {
-    let mut world = World::found((1..=6).map(|n| node(n, "")).collect(), 16, 3);
-    world.set(1, Standing::Lost);
-    world.step();
-    let target = world.under_way[0].to;
+fn cancels_moves_that_cannot_finish() {
+    let mut cluster = TestCluster::bootstrap((1..=6).map(|n| node(n, "")).collect(), 16, 3);
+    cluster.set_state(1, AdminState::Lost);
+    cluster.step();
+    let target = cluster.active_moves[0].to;
     let number = (1..=6).find(|number| id(*number) == target).unwrap();
-    assert_eq!(next_withdrawals(&world.situation()), []);
-    world.set(number, Standing::Lost);
-    let withdrawn = next_withdrawals(&world.situation());
-    assert!(withdrawn.contains(&world.under_way[0]));
-    world.play();
-    for shard in &world.shards {
+    assert_eq!(next_cancellations(&cluster.input()), []);
+    cluster.set_state(number, AdminState::Lost);
+    let cancelled = next_cancellations(&cluster.input());
+    assert!(cancelled.contains(&cluster.active_moves[0]));
+    cluster.run_until_stable();
+    for shard in &cluster.shards {
         let lost = shard
-            .copies
+            .replicas
             .iter()
-            .filter(|copy| world.node(copy.1).standing == Standing::Lost);
+            .filter(|entry| cluster.node(entry.1).state == AdminState::Lost);
         assert!([0, 2].contains(&lost.count()), "{shard:?}");
     }
 }
